@@ -15,14 +15,15 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.model import BoardStore, CardStore
     from outbox_core.common.transactions import Transaction, Transactions
-    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.leases import LeaseStore
     from outbox_core.effects.limits import LimiterStore
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.outcomes import RunRecord
     from outbox_core.effects.pauses import PauseStore, Scope
     from outbox_core.effects.server_clock import FutureTimes
     from outbox_core.effects.store import EffectStore, EffectWriter
     from outbox_core.effects.stored import StoredEffect
+    from outbox_core.effects.stored_values import StoredValue
     from outbox_core.effects.workers import WorkerStore
     from outbox_core.effects.workflow_reads import WorkflowReads
     from outbox_core.effects.write_refusals import WriteProbe
@@ -423,13 +424,6 @@ class Search(Protocol):
 
     def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
         """Return a page of the tenants that have something of a kind in OWNED."""
-
-
-class StoredValue(NamedTuple):
-    """A value of the result backend. If it is a durable task's progress, `run` names the tenant and the claim."""
-
-    text: str
-    run: str
 
 
 class ResultStore(Protocol):

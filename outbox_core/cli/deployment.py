@@ -14,8 +14,8 @@ from outbox_core.cli.options import json_option, required_audit_options
 from outbox_core.cli.output import counted, echo, print_json
 from outbox_core.common.redaction import redact
 from outbox_core.common.terminal import Exit, say
-from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.model import RESTORED
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import import_from_here
 from outbox_core.operations.check_results import CheckResult

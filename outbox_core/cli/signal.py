@@ -18,7 +18,7 @@ from outbox_core.cli.task_filter import TaskFilter, filter_options, report_unrel
 from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
-from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.paths import split_label
 from outbox_core.effects.steps import StepKind
 from outbox_core.errors import EffectNotFoundError, InvalidInputError

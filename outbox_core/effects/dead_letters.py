@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_core.effects.model import NewEffect
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
 
 
@@ -46,8 +47,6 @@ SETTLED_BY_OPERATORS = (AUDIT_CANCELLED, AUDIT_DISCARDED, AUDIT_REMATCHED)
 
 _MS = timedelta(milliseconds=1)
 _CURSOR_PATTERN = re.compile(r"(-?[0-9]{1,18})@(.*)", re.ASCII | re.DOTALL)
-_MAX_BY_CHARS = 200
-_MAX_WHY_CHARS = 300
 MAX_DETAIL_CHARS = 300
 
 MAX_RATE = 100_000
@@ -149,40 +148,6 @@ class LetterGroup:
     kind: LetterKind
     name: str
     error_class: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OperatorRequest:
-    """Who requested an action and why, for the audit log. `operation` identifies one command across its retries.
-
-    A replay `from_start` forgets a task's steps. One `from_step` forgets those at `step_positions`.
-    With `accept_changes`, a task that is made due loses its open wait.
-    """
-
-    by: str
-    why: str
-    operation: str
-    from_start: bool = False
-    from_step: str = ""
-    step_positions: tuple[int, ...] = ()
-    accept_changes: bool = False
-
-
-def operator_request(by: object, why: object, operation: str) -> OperatorRequest:
-    """Build a request. Raises InvalidInputError unless `by` and `why` are each one non-empty line."""
-    return OperatorRequest(
-        by=_require_line(by, "by", _MAX_BY_CHARS, "the operator's name"),
-        why=_require_line(why, "why", _MAX_WHY_CHARS, "the reason"),
-        operation=require_id(operation, "operation"),
-    )
-
-
-def _require_line(text: object, name: str, max_chars: int, description: str) -> str:
-    if not isinstance(text, str) or not text.strip() or len(text) > max_chars or not text.isprintable():
-        raise InvalidInputError(
-            f"{name}: give {description} in one line of up to {max_chars} characters for the audit log"
-        )
-    return text
 
 
 def order_of(parked_at: datetime, key: object) -> tuple[datetime, int, str]:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.common.ids import TASKS, is_id
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.effects.pauses import HOLDING_TASKS, PAUSE_COPY_AGE, PauseKind, holds
 from outbox_core.effects.workers import default_queue
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, OutboxError

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.chords import Chord, ChordCheck, ChordHead
     from outbox_core.effects.chunks import Chunk
-    from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
+    from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition
     from outbox_core.effects.flow import OrderingKey
     from outbox_core.effects.leases import Held, Renewal
     from outbox_core.effects.limits import Limiter
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
         Unblocked,
         Unique,
     )
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.outcomes import Settlement, TransitionValues
     from outbox_core.effects.paths import PathChange
     from outbox_core.effects.pauses import Scope, Unrunnable

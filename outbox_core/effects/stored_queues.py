@@ -110,3 +110,6 @@ def stored_forms(queue: str, default_queue: str) -> tuple[str, ...]:
 def queue_prefixes(queue: str) -> tuple[str, str]:
     """Return the beginnings of the other stored queues of an application's queue, in order."""
     return queue + _LARGE, queue + _LIMIT
+
+
+TICKS_SUFFIX = ".outbox-ticks"

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.extending import Gate
 from outbox_core.effects.flow import Placement
 from outbox_core.effects.model import Attributes, Effect, Snapshot
@@ -23,7 +24,6 @@ from outbox_core.events.model import Event
 from outbox_core.events.moving import is_untouched, may_have_started
 from outbox_core.events.subscriptions import failing_term
 from outbox_core.events.versions import declares, reporting, versions_of
-from outbox_core.tasks.display import read_message
 from outbox_core.tasks.ownership import queue_of_owner
 
 if TYPE_CHECKING:

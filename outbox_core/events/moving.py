@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.outcomes import CANCELLED
 from outbox_core.effects.repeats import RECEIPTS_OF, REPEAT, LaunchName
 from outbox_core.effects.states import CANCEL, RERUN, RUN_NOW, State
 from outbox_core.events.bots import event_argument
 from outbox_core.events.subscriptions import mismatch
-from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

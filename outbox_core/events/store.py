@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewTask
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.model import Event, Horizon, LogEntry, Mark, Undecodable
     from outbox_core.events.subscriptions import Route, Subscription

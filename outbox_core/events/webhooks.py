@@ -8,8 +8,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS, join_key
-from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import RetryPolicy
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.effects.outcomes import Failed, Outcome, Paused, Postponed, RunRecord, overdue_text
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.pausing import release_paused, resumable_subscriptions, resume_work

@@ -13,12 +13,8 @@ from tornado.web import RequestHandler
 
 from outbox_core.common.limits import DEFAULT_RATE, as_duration
 from outbox_core.effects.controls import OVERRIDABLE
-from outbox_core.effects.dead_letters import (
-    SettleReport,
-    delivery_of,
-    operator_request,
-    require_rate,
-)
+from outbox_core.effects.dead_letters import SettleReport, delivery_of, require_rate
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.dead_letters import OperatorRequest, SettleReport
+    from outbox_core.effects.dead_letters import SettleReport
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.store import EffectPage
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.audit import AuditProgress
@@ -352,6 +353,6 @@ class OperatorMethods(Wiring):
 
 
 def _operator_request(runtime: Runtime, by: str, why: str) -> OperatorRequest:
-    from outbox_core.effects.dead_letters import operator_request
+    from outbox_core.effects.operator_request import operator_request
 
     return operator_request(by, why, runtime.entropy.token())

@@ -18,12 +18,12 @@ from outbox_core.effects.dead_letters import (
     delivery_of,
     letter_of_effect,
     letter_position_text,
-    operator_request,
     order_of,
     parse_letter_position,
     require_rate,
     tenant_of,
 )
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.states import EDGES, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import EffectNotFoundError, InvalidInputError, LetterNotFoundError
@@ -37,7 +37,8 @@ from outbox_core.store import TenantStore
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.dead_letters import DeadLetter, LetterGroup, LetterPosition, OperatorRequest
+    from outbox_core.effects.dead_letters import DeadLetter, LetterGroup, LetterPosition
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.lifecycle.consumers import DeliveryLetter
     from outbox_core.lifecycle.store import LifecycleStore
     from outbox_core.runtime import Runtime

@@ -16,7 +16,7 @@ from outbox_core.stores.mongo.tenant_data import naming
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.store import TenantData

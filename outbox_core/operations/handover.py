@@ -9,9 +9,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.matches import call_key_of
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.states import State

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer

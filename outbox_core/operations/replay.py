@@ -14,18 +14,19 @@ from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.reruns import Rerun
 from outbox_core.effects.revocations import applies
+from outbox_core.effects.runnable import is_stored_call_expired
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Tombstone, Undecodable
-from outbox_core.tasks.running.claimed import is_stored_call_expired
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import DeadLetter, OperatorRequest
+    from outbox_core.effects.dead_letters import DeadLetter
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.lifecycle.store import LifecycleStore
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore

@@ -19,7 +19,7 @@ from outbox_core.tasks.sending.staged import relay_staged
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
 

@@ -8,9 +8,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.workers import CODE_FIELDS
 from outbox_core.errors import AccessDeniedError
-from outbox_core.tasks.display import PARAMETERS, read_message
+from outbox_core.tasks.display import PARAMETERS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

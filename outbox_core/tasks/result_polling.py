@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.effects.stored import StoredEffect
-    from outbox_core.store import ResultStore, StoredValue
+    from outbox_core.effects.stored_values import StoredValue
+    from outbox_core.store import ResultStore
 
 
 _ROUND_S = 0.05

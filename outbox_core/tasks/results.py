@@ -44,7 +44,8 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from outbox_core.effects.stored import StoredEffect
-    from outbox_core.store import ResultStore, StoredValue
+    from outbox_core.effects.stored_values import StoredValue
+    from outbox_core.store import ResultStore
     from outbox_core.tasks.current import CurrentAttempt
 
     Meta = dict[str, Any]

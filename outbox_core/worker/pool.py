@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from outbox_core.effects.job import Job
     from outbox_core.effects.workers import WorkerReport
-    from outbox_core.worker.celery.pool_process import PoolCall
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,3 +71,21 @@ class Pool(Protocol):
 
     def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
         """Return the queues that no worker consumes."""
+
+
+@dataclass(frozen=True, slots=True)
+class PoolCall:
+    """Work without an effect that calls user code, and so runs in the pool, such as a consumer's poll.
+
+    `name` is a key of `POOL_CALLS`. `done` receives the return value, or None if the call failed.
+    """
+
+    name: str
+    args: tuple[Any, ...]
+    time_limit_s: float
+    done: Callable[[Any], None]
+
+    @property
+    def shown_args(self) -> list[str]:
+        """The names among its arguments. The others may hold an application's data."""
+        return [one for one in self.args if isinstance(one, str)]

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from outbox_core.effects.admission import Admission
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DropReason
+from outbox_core.effects.runnable import drop_reason, is_stored_call_expired
 from outbox_core.effects.stored_queues import broker_queue, is_left_queue
 from outbox_core.errors import TransientError
-from outbox_core.tasks.running.claimed import drop_reason, is_stored_call_expired
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

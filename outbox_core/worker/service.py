@@ -78,40 +78,7 @@ class WorkerService:
         settings = outbox.settings
         finder = outbox.finder
         if finder is not None:
-            store = outbox.store
-            watch = settings.hints
-            self.dispatcher = Dispatcher(store, finder, outbox.runtime, pool, mailbox, watch=watch)
-            self.features = Features(
-                self.dispatcher, store, finder, outbox.runtime, pool, watch=watch, drain_in_pool=drain_in_pool
-            )
-            self.dispatcher.oversight.url_database = settings.url_database
-            self._loops += [*self.dispatcher.loops, *self.features.loops]
-            self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
-            self.dispatcher.poller.on_polled.append(self._note_overrides)
-            if outbox.tasks.keys():
-                self.ticker.add("subscriptions", self.features.drainer.subscriptions.sync, RECORD_INTERVAL)
-            self.dispatcher.poller.app = entries.app
-            self.dispatcher.peers.offer(partial(list, entry_topics(entries)))
-            schedulers = [Scheduler(outbox.store, outbox.runtime, entries)]
-            has_computed_arguments = any(entry.build for entry in entries.by_key.values())
-            if has_computed_arguments:
-                schedulers.append(Scheduler(outbox.store, outbox.runtime, entries, computed=True))
-            for scheduler in schedulers:
-                self.dispatcher.poller.on_polled.append(scheduler.note_polled)
-                self._loops.append(scheduler.loop)
-            retention = Retention(outbox.store, outbox.runtime, settings.failed_retention)
-            if retention.is_used:
-                review = after_step(outbox.store, "retention", retention.step)
-                self._loops.append(Loop("ending the retention of tasks", review))
-            elif outbox.tasks.keys():
-                self._add_review("wide groups", after_step(outbox.store, "retention", retention.review_wide_groups))
-            self._add_review("run records", partial(review_runs, outbox.store, outbox.runtime))
-            self._loops.append(schema_completion_loop(outbox.store))
-            if settings.postgres_url:
-                self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
-                self._loops.append(Loop("reviewing the receipts of run_once", partial(review_receipts, outbox)))
-            if settings.hints and not (settings.postgres_url and settings.postgres_table):
-                self._loops.append(self._watch_cards(finder, self.dispatcher.peers))
+            self._add_dispatcher(finder, mailbox, entries, drain_in_pool=drain_in_pool)
         if settings.dead_letter_retention:
             discard = partial(discard_old_letters, outbox, settings.dead_letter_retention)
             step = after_step(outbox.store, "bots", discard) if settings.uses_mongo else discard
@@ -120,6 +87,46 @@ class WorkerService:
         if settings.postgres_url:
             self._loops += [self._locator, schema_completion_loop(outbox.postgres)]
         self._starter = Loop("preparing the database", self._start_when_ready)
+
+    def _add_dispatcher(self, finder: WorkFinder, mailbox: Mailbox, entries: Entries, *, drain_in_pool: bool) -> None:
+        """Build the dispatcher, and the features' threads that need MongoDB."""
+        outbox = self.outbox
+        pool = self.pool
+        settings = outbox.settings
+        store = outbox.store
+        watch = settings.hints
+        self.dispatcher = Dispatcher(store, finder, outbox.runtime, pool, mailbox, watch=watch)
+        self.features = Features(
+            self.dispatcher, store, finder, outbox.runtime, pool, watch=watch, drain_in_pool=drain_in_pool
+        )
+        self.dispatcher.oversight.url_database = settings.url_database
+        self._loops += [*self.dispatcher.loops, *self.features.loops]
+        self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
+        self.dispatcher.poller.on_polled.append(self._note_overrides)
+        if outbox.tasks.keys():
+            self.ticker.add("subscriptions", self.features.drainer.subscriptions.sync, RECORD_INTERVAL)
+        self.dispatcher.poller.app = entries.app
+        self.dispatcher.peers.offer(partial(list, entry_topics(entries)))
+        schedulers = [Scheduler(store, outbox.runtime, entries)]
+        has_computed_arguments = any(entry.build for entry in entries.by_key.values())
+        if has_computed_arguments:
+            schedulers.append(Scheduler(store, outbox.runtime, entries, computed=True))
+        for scheduler in schedulers:
+            self.dispatcher.poller.on_polled.append(scheduler.note_polled)
+            self._loops.append(scheduler.loop)
+        retention = Retention(store, outbox.runtime, settings.failed_retention)
+        if retention.is_used:
+            review = after_step(store, "retention", retention.step)
+            self._loops.append(Loop("ending the retention of tasks", review))
+        elif outbox.tasks.keys():
+            self._add_review("wide groups", after_step(store, "retention", retention.review_wide_groups))
+        self._add_review("run records", partial(review_runs, store, outbox.runtime))
+        self._loops.append(schema_completion_loop(store))
+        if settings.postgres_url:
+            self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
+            self._loops.append(Loop("reviewing the receipts of run_once", partial(review_receipts, outbox)))
+        if settings.hints and not (settings.postgres_url and settings.postgres_table):
+            self._loops.append(self._watch_cards(finder, self.dispatcher.peers))
 
     def _add_review(self, subject: str, review: Callable[[], float]) -> None:
         """Start a review at each REVIEW_INTERVAL, in a thread that ends with it."""

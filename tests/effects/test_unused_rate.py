@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from outbox_core.effects.admission import Admission
-from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.held import HeldJobs
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import TransientError
 from outbox_core.worker.jobs import accept_claim

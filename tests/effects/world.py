@@ -1,10 +1,10 @@
 """One bot with flow options on either store, and workers that are driven step by step."""
 
 from outbox_core.effects.admission import Admission
-from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.flow import Flow
 from outbox_core.effects.hints import unblock
 from outbox_core.effects.limits import Permit, PermitRequest
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.quotas import Quota
 from outbox_core.events.append import append_events, new_event
 from outbox_core.events.bots import Bot

@@ -4,8 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.flow import Flow
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.events.backfill import give_events
 from outbox_core.events.bots import Bot
 from outbox_core.events.subscribing import add_subscription

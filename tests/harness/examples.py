@@ -7,8 +7,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects import states as lifecycle
-from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, Attributes, NewEffect, Snapshot
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.effects.outcomes import DELIVERED, RunRecord, Settlement
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.subscriptions import Match, Subscription

@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.dead_letters import DeadFilter, LetterKind, OperatorRequest, Settling
+from outbox_core.effects.dead_letters import DeadFilter, LetterKind, Settling
 from outbox_core.effects.model import DEAD_EVENT
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.audit import NUMBERS, audit_tenant

@@ -15,11 +15,11 @@ from outbox_core.effects.dead_letters import (
     DeadFilter,
     LetterGroup,
     LetterKind,
-    OperatorRequest,
     SettleReport,
     Settling,
     delivery_letter_id,
 )
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.errors import (
     DefinitiveError,
     InvalidInputError,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.boards.model import Card
-from outbox_core.effects.dead_letters import OperatorRequest
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.effects.pauses import Pause, PauseKind, Scope
 from outbox_core.errors import (
     CardNotFoundError,

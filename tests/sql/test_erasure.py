@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from outbox_core import Batch, Match
 from outbox_core.cli import outbox as commands
-from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.running import acting_for
 from outbox_core.lifecycle.consumers import Start
 from outbox_core.operations.erasure import TenantErasure

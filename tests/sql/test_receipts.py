@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from outbox_core import Match
-from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.erasure import TenantErasure
 from outbox_core.stores.codec.effects import EFFECTS

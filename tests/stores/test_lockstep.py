@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
 from outbox_core.effects import states as lifecycle
-from outbox_core.effects.dead_letters import DeadFilter, LetterKind, LetterPosition, OperatorRequest
+from outbox_core.effects.dead_letters import DeadFilter, LetterKind, LetterPosition
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.effects.outcomes import Settlement
 from outbox_core.events.model import Mark, Poison
 from outbox_core.events.store import JournalEntry

@@ -3,7 +3,7 @@
 import pytest
 
 from outbox_core import Batch, Match, RetryLater
-from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.repeats import RECEIPTS_OF, WEBHOOK_ID
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.retiring import Handover

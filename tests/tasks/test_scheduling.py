@@ -9,10 +9,10 @@ import pytest
 
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.controls import Controls
-from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import NO_FLOW
 from outbox_core.effects.held import HeldJobs
 from outbox_core.effects.model import DueEffect, NewTask
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.effects.outcomes import Delivered
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.tasks.sending.storing import enqueue_tasks

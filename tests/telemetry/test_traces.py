@@ -17,8 +17,9 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.boards.api import Boards
 from outbox_core.common.ids import join_key
-from outbox_core.effects.dead_letters import DeadFilter, OperatorRequest, Settling
+from outbox_core.effects.dead_letters import DeadFilter, Settling
 from outbox_core.effects.model import CLOUDEVENTS
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.errors import DefinitiveError, RetryLater
 from outbox_core.events.append import append_events, append_in_session
 from outbox_core.events.bots import Bot

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import NO_FLOW
 from outbox_core.effects.model import DueEffect, NewTask
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.effects.outcomes import Delivered
 from outbox_core.effects.pauses import PAUSE_COPY_AGE, PauseKind, Scope
 from outbox_core.effects.pausing import pause_work, resume_work

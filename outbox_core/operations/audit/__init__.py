@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.store import CreatedEffect
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore

@@ -24,7 +24,7 @@ from outbox_core.stores.mongo.features import UnlessIndexIsPending
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import Declaration, EventRange
     from outbox_core.runtime import Runtime

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import is_built_in, is_event_id, task_key
 from outbox_core.common.payload import stored_ids
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.ending import FORGET_RESULTS, WRITE_RESULT
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import ACCUMULATE, PUBLISH, NewTask
@@ -24,7 +25,7 @@ from outbox_core.effects.steps import plain_message
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.narrowing import first_tasks
-from outbox_core.tasks.display import one_line, read_message
+from outbox_core.tasks.display import one_line
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.sql.merged import copies_key
 from outbox_core.tasks.states import TaskState

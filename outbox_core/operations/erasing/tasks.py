@@ -22,7 +22,7 @@ from outbox_core.operations.tasks.lookup import by_tenant
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.operations.erasing.postgres import PostgresAccess
     from outbox_core.runtime import Runtime

@@ -37,7 +37,7 @@ from outbox_core.telemetry.stored_meters import FLUSH_S
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.model import Event
     from outbox_core.events.search import EventSearch

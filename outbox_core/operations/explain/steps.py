@@ -9,16 +9,11 @@ from itertools import dropwhile
 from typing import TYPE_CHECKING
 
 from outbox_core.common.redaction import redact_value, without_values
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.paths import step_label
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import SignalSummary, StepSummary, WaitSummary
-from outbox_core.tasks.display import (
-    hidden_in_task,
-    hides_arguments,
-    one_line,
-    read_error,
-    read_message,
-)
+from outbox_core.tasks.display import hidden_in_task, hides_arguments, one_line, read_error
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

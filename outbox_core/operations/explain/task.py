@@ -6,6 +6,7 @@ import shlex
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, DropReason
 from outbox_core.effects.states import State
@@ -13,7 +14,7 @@ from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.history import held_text, moment, span, wait_text
 from outbox_core.operations.explain.steps import describe_signals, describe_wait
 from outbox_core.operations.tasks.model import stored_task
-from outbox_core.tasks.display import one_line, read_message
+from outbox_core.tasks.display import one_line
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:

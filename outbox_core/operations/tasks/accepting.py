@@ -18,7 +18,7 @@ from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store

@@ -32,7 +32,7 @@ from outbox_core.tasks.sending.again import copy_of_call, why_not_again
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime

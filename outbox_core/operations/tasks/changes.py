@@ -9,6 +9,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.payload import stored_text
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.dead_letters import SettleReport, Settling, letter_of_effect
 from outbox_core.effects.ending import (
     calls_after_operator,
@@ -25,15 +26,14 @@ from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain.steps import describe_steps, positions_from
 from outbox_core.operations.replay import PageSettler, with_retries
 from outbox_core.operations.tasks.lookup import by_tenant
-from outbox_core.tasks.display import read_message
 from outbox_core.tasks.running.stopping import revoke_tasks
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewTask
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workers import Worker
     from outbox_core.events.transaction import OutboxTransaction

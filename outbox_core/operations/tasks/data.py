@@ -7,9 +7,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
-from outbox_core.effects.dead_letters import SettleReport, operator_request
+from outbox_core.effects.dead_letters import SettleReport
 from outbox_core.effects.ending import ending_relatives
 from outbox_core.effects.model import STORE_CALLS
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.stored_queues import is_queue_name
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import as_id
 from outbox_core.common.redaction import redact, redact_value, without_values
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.states import State
 from outbox_core.operations.explain import explain_stored
 from outbox_core.operations.explain.context import ExplainContext
@@ -15,13 +16,7 @@ from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import call_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
-from outbox_core.tasks.display import (
-    MAX_PAYLOAD_CHARS,
-    hidden_in_task,
-    hides_arguments,
-    json_text,
-    read_message,
-)
+from outbox_core.tasks.display import MAX_PAYLOAD_CHARS, hidden_in_task, hides_arguments, json_text
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:

@@ -8,19 +8,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.model import LAUNCH, TASK
 from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.steps import StepKind
 from outbox_core.effects.stored_queues import queue_label
 from outbox_core.operations.masking import call_for_display, without_secrets
-from outbox_core.tasks.display import (
-    first_step_time,
-    hidden_in,
-    json_text,
-    one_line,
-    parameters_of,
-    read_message,
-)
+from outbox_core.tasks.display import first_step_time, hidden_in, json_text, one_line, parameters_of
 from outbox_core.tasks.scan import UNKNOWN_PLACE
 from outbox_core.tasks.states import TaskState, task_state
 

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import is_text, require_event_id
 from outbox_core.common.limits import DEFAULT_RATE, DONE_TTL
 from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.dead_letters import OperatorRequest, SettleReport, operator_request, require_rate
+from outbox_core.effects.dead_letters import SettleReport, require_rate
 from outbox_core.effects.model import TASK
+from outbox_core.effects.operator_request import OperatorRequest, operator_request
 from outbox_core.effects.order import EPOCH, in_ms
 from outbox_core.effects.steps import require_name
 from outbox_core.effects.workers import only_default_queue

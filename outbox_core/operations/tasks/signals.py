@@ -21,7 +21,7 @@ from outbox_core.tasks.steps.signalling import send_signal
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.tasks.model import StoredTask

@@ -34,8 +34,8 @@ from outbox_core.stores.codec.unique import key_fields
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewEffect, NewTask
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
 
 EFFECTS = "trigger_effects"

@@ -14,7 +14,7 @@ from outbox_core.stores.codec.base import StoredDocument, Text
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
 
 PAUSES = "pauses"
 

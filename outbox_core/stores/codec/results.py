@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.store import StoredValue
+    from outbox_core.effects.stored_values import StoredValue
 
 RESULTS = "results"
 

@@ -6,17 +6,17 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
+from outbox_core.effects.call_messages import ENCODED
 from outbox_core.effects.model import ACCUMULATE, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
 from outbox_core.effects.paths import OPEN_WAIT, split_label
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import StepKind, wait_target
 from outbox_core.effects.stored import EVENT_FIELDS, OUTPUT_ENTRIES, OUTPUT_TEXTS
-from outbox_core.effects.stored_queues import queue_prefixes, stored_forms
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.paths import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
+from outbox_core.stores.codec.queues import in_queue
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
-from outbox_core.tasks.display import ENCODED
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE
 from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState
 
@@ -262,15 +262,3 @@ def _in_state(state: TaskState, scan: TaskScan) -> dict[str, Any]:
 def of_subscription(sub_id: str) -> dict[str, Any]:
     """Return the filter for a subscription's launches and tasks."""
     return {"sub_id": {"$in": [sub_id, TASKS]}, "$or": [{"sub_id": sub_id}, {"origin.sub_id": sub_id}]}
-
-
-def one_queue(queue: str, default_queue: str) -> dict[str, Any] | str | None:
-    """Return the condition for a stored queue, as a worker with this default queue claims it."""
-    names = [name or None for name in stored_forms(queue, default_queue)]
-    return {"$in": names} if len(names) > 1 else names[0]
-
-
-def in_queue(queue: str) -> list[dict[str, Any]]:
-    """Return the alternatives that match the tasks of one of the application's queues."""
-    others = [{"queue": {"$regex": "^" + re.escape(prefix)}} for prefix in queue_prefixes(queue)]
-    return [{"queue": queue or None}, *others]

@@ -373,3 +373,8 @@ def _end_of_wait(wait: Wait | None) -> dict[str, Any]:
 def _plus_one(field: str, unreadable: int = 0) -> dict[str, Any]:
     """Increment a counter. A non-numeric value is reset so that it does not fail the whole batch."""
     return {"$add": [{"$cond": [{"$isNumber": f"${field}"}, f"${field}", unreadable]}, 1]}
+
+
+def before_now(duration: timedelta) -> dict[str, Any]:
+    """Return an expression for the server time minus `duration`."""
+    return {"$subtract": [NOW, int(duration.total_seconds() * 1_000)]}

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
 
 COLLECTIONS = sorted({"schema_versions", *(one.name for step in STEPS for one in step.collections)})
 _APPLICATION = {

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import is_id
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.transitions import FIRST_DATE, MALFORMED
+from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import LIVE_STATES
 
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from pymongo.collection import Collection
+    from pymongo.database import Database
+
 
 _SAMPLE_SIZE = 10
 _BATCH = 100_000
@@ -85,3 +88,11 @@ class DueQueues:
 
 def _unique_ids(values: Iterable[Any]) -> list[str]:
     return list(dict.fromkeys(filter(is_id, values)))
+
+
+def distinct_values(database: Database[dict[str, Any]], field: str, query: dict[str, Any], index: str) -> list[str]:
+    """Return the values of a field in the matching effects, reading about one index key for each."""
+    pipeline = [{"$match": query}, {"$group": {"_id": f"${field}"}}]
+    effects = database.get_collection("trigger_effects", codec_options=TOLERANT)
+    with translated():
+        return sorted(one["_id"] for one in effects.aggregate(pipeline, hint=index) if isinstance(one["_id"], str))

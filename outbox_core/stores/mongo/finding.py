@@ -15,11 +15,11 @@ from outbox_core.stores.codec.transitions import DUE, LAST_DATE, edge_update
 from outbox_core.stores.mongo.abandoned import abort_abandoned
 from outbox_core.stores.mongo.announcing import Announcing
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
+from outbox_core.stores.mongo.due_queues import distinct_values
 from outbox_core.stores.mongo.effects.pausing import unrunnable_filter
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.locks import locked_ids
-from outbox_core.stores.mongo.maintenance import distinct_values
 from outbox_core.stores.mongo.polling import Polling, in_queues
 
 if TYPE_CHECKING:

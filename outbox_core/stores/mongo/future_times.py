@@ -23,7 +23,7 @@ from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.task_schedules import SCHEDULES
+from outbox_core.stores.mongo.polling import SCHEDULES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

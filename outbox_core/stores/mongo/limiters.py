@@ -15,15 +15,15 @@ from outbox_core.effects.limits import MAX_COUNTED, ROW_FIELDS, Limiter, QueueUs
 from outbox_core.effects.states import State
 from outbox_core.effects.stored_queues import is_separate, unlimited_queue
 from outbox_core.stores.codec import limiters as codec
-from outbox_core.stores.codec.tasks import one_queue
+from outbox_core.stores.codec.queues import one_queue
 from outbox_core.stores.codec.transitions import DUE, NOW
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
+from outbox_core.stores.mongo.due_queues import distinct_values
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
 from outbox_core.stores.mongo.inserts import upserted
 from outbox_core.stores.mongo.joins import aggregate_given
 from outbox_core.stores.mongo.locks import claimable, locked_ids
-from outbox_core.stores.mongo.maintenance import distinct_values
 from outbox_core.stores.mongo.polling import Polling
 from outbox_core.stores.mongo.transactions import session_of
 

@@ -22,7 +22,7 @@ from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
 from outbox_core.stores.codec.transitions import LAST_DATE, NOW
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, is_stand_in, server_now
-from outbox_core.stores.mongo.due_queues import DueQueues
+from outbox_core.stores.mongo.due_queues import DueQueues, distinct_values
 from outbox_core.stores.mongo.effects.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
@@ -280,14 +280,6 @@ class MongoMaintenance:
 
     def pending_schema(self) -> Sequence[str]:
         return pending_steps(self._database)
-
-
-def distinct_values(database: Database[dict[str, Any]], field: str, query: dict[str, Any], index: str) -> list[str]:
-    """Return the values of a field in the matching effects, reading about one index key for each."""
-    pipeline = [{"$match": query}, {"$group": {"_id": f"${field}"}}]
-    effects = database.get_collection("trigger_effects", codec_options=TOLERANT)
-    with translated():
-        return sorted(one["_id"] for one in effects.aggregate(pipeline, hint=index) if isinstance(one["_id"], str))
 
 
 def _number(field: str) -> dict[str, Any]:

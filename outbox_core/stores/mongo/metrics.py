@@ -36,19 +36,18 @@ from outbox_core.stores.codec.metrics import (
 )
 from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.codec.task_runs import TOTALS, Period, activity_increments, total_increments, totals_of
-from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
+from outbox_core.stores.codec.transitions import FIRST_DATE, NOW, before_now
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
+from outbox_core.stores.mongo.due_queues import distinct_values
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.joins import aggregate_given
-from outbox_core.stores.mongo.lifecycle.documents import before_now
 from outbox_core.stores.mongo.limiters import MongoLimiters
-from outbox_core.stores.mongo.maintenance import distinct_values
+from outbox_core.stores.mongo.polling import SCHEDULES
 from outbox_core.stores.mongo.schema import pending_steps
 from outbox_core.stores.mongo.task_counts import TaskCounter
 from outbox_core.stores.mongo.task_data.erasing import forget_failures
-from outbox_core.stores.mongo.task_schedules import SCHEDULES
 from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST
 from outbox_core.telemetry.metrics import (
     ACTIVITY_TTL,

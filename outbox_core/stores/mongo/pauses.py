@@ -37,12 +37,12 @@ from outbox_core.stores.codec.pauses import (
     scopes_of,
     subscription_keys,
 )
-from outbox_core.stores.codec.transitions import NOW
+from outbox_core.stores.codec.transitions import NOW, before_now
 from outbox_core.stores.mongo.audit import audited, write_audit
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.lifecycle.documents import BY_ID, before_now
 from outbox_core.stores.mongo.transactions import session_of, transacted
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.stores.mongo.inserts import Rejection
     from outbox_core.stores.mongo.transactions import MongoTransactions

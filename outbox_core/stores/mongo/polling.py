@@ -24,12 +24,11 @@ from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.effects import REVOCATIONS, revocation_times
 from outbox_core.stores.codec.limiters import LIMITERS, version_stages
 from outbox_core.stores.codec.pauses import IS_OVER, PAUSES, scopes_of
-from outbox_core.stores.codec.tasks import one_queue
+from outbox_core.stores.codec.queues import one_queue
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
 from outbox_core.stores.codec.workers import WORKERS, decode_peer
 from outbox_core.stores.mongo.client import estimated_now
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.task_schedules import SCHEDULES
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -40,6 +39,9 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import Peer
 
     Stages = list[dict[str, Any]]
+
+SCHEDULES = "schedules"
+"""The collection of the schedules of tasks, which the poll reads for the schedulers."""
 
 SAMPLE = 100
 _CURSOR_PATIENCE = 5

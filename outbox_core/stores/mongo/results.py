@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
-from outbox_core.store import StoredValue
+from outbox_core.effects.stored_values import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.results import FORGET, RESULTS, TASK_FIELDS, forget_filter, tasks_filter, value_document
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now

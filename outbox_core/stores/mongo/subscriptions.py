@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.common.system import Clock
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.model import Horizon
     from outbox_core.events.subscriptions import Subscription

@@ -16,6 +16,7 @@ from outbox_core.stores.mongo.client import TOLERANT, database_of
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all
+from outbox_core.stores.mongo.polling import SCHEDULES
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
 
     Document = Mapping[str, Any]
 
-SCHEDULES = "schedules"
 
 _FIRING = "tasks_due"
 _OUTCOME = ["state", "outcome", "not_before", "attempts", "retries", "waits_for", "error_class"]

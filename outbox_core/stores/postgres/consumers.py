@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
+    from outbox_core.effects.dead_letters import DeadFilter, LetterPosition
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.lifecycle.events import StreamEntry
     from outbox_core.stores.postgres.database import Queries, Row
 

@@ -5,7 +5,6 @@ A task has no run record, so one write settles it and its id has one deduplicati
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
@@ -15,10 +14,9 @@ from outbox_core.effects.flow import Placement
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.paths import PathChange
-from outbox_core.effects.pauses import PauseKind, holds
+from outbox_core.effects.runnable import drop_reason, is_paused
 from outbox_core.effects.running import acting_for, assigned, contended, current_jobs, running
-from outbox_core.effects.stored_queues import broker_queue, is_left_queue, is_separate, limited_queue, unlimited_queue
-from outbox_core.effects.unique import expiry
+from outbox_core.effects.stored_queues import is_left_queue, is_separate, limited_queue, unlimited_queue
 from outbox_core.errors import (
     EventConflictError,
     TooLargeForCacheError,
@@ -27,7 +25,6 @@ from outbox_core.errors import (
     UnstorableRowError,
 )
 from outbox_core.events.transaction import claim_transaction, commit_outcome, extend_lease
-from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -36,11 +33,10 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import SoftLimit
     from outbox_core.effects.job import Job, Stores
-    from outbox_core.effects.model import Claim, Effect, NewTask, StoredCall
+    from outbox_core.effects.model import Claim, NewTask, StoredCall
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
     from outbox_core.effects.steps import FailedSteps
-    from outbox_core.effects.stored import StoredEffect
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
     from outbox_core.tasks.registry import TaskHandler
@@ -89,17 +85,6 @@ def _needs_keys(handler: TaskHandler, job: Job) -> bool:
     return (handler.has_keys or must_not_block) and not drop_reason(effect, job.now())
 
 
-def is_paused(effect: Effect, handler: TaskHandler | None, pauses: frozenset[Scope]) -> bool:
-    """Return whether a pause holds a task. The handler gives its full name, and the name of the default queue."""
-    selecting = [scope for scope in pauses if scope.kind in {PauseKind.PATTERN, PauseKind.QUEUE}]
-    if selecting:
-        name, queue = handler.name_and_queue(effect.queue) if handler else (effect.name, broker_queue(effect.queue))
-        if any(scope.holds_task(name, queue) for scope in selecting):
-            return True
-    origin = effect.call and effect.call.origin
-    return holds(pauses, origin.sub_id if origin and not origin.shared else "", effect.name)
-
-
 def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
     """Run a task that has passed `check_task`."""
     handler = handler_of(runtime, job)
@@ -138,34 +123,6 @@ def handler_of(runtime: Runtime, job: Job) -> TaskHandler | None:
     if handler is None and drop_reason(job.effect, job.now()):
         return runtime.tasks.get(UNKNOWN)
     return handler
-
-
-def drop_reason(effect: Effect, now: datetime) -> DropReason | None:
-    """Return why a call must not run, without decoding its arguments."""
-    call = cast("StoredCall", effect.call)
-    if call.revoked:
-        return DropReason.REVOKED
-    try:
-        expires = expiry(effect.created_at, read_message(call.message).get("expires"))
-        expired = has_expired(call, expires, now)
-    except (TypeError, ValueError, OverflowError):
-        return None
-    return DropReason.EXPIRED if expired else None
-
-
-def has_expired(call: StoredCall, expires: datetime | None, now: datetime) -> bool:
-    """Return whether a call is too late to start. One with steps has started, and must be able to finish."""
-    return expires is not None and expires <= now and not (call.workflow and call.workflow.steps)
-
-
-def is_stored_call_expired(effect: StoredEffect, now: datetime) -> bool:
-    """Return `has_expired` for a stored effect, which may be damaged or not be a task."""
-    if effect.created_at is None or effect.steps:
-        return False
-    with suppress(TypeError, ValueError, OverflowError):
-        expires = expiry(effect.created_at, read_message(effect.message).get("expires"))
-        return expires is not None and expires <= now
-    return False
 
 
 def _unknown(name: str) -> PassedOver:

@@ -25,6 +25,7 @@ from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import Placement
 from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed, Rerouted
+from outbox_core.effects.runnable import drop_reason, has_expired
 from outbox_core.effects.running import assigned
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.unique import expiry
@@ -36,7 +37,6 @@ from outbox_core.tasks.headers import RESULTS_OF, as_fields, tracing_headers
 from outbox_core.tasks.internals import default_options
 from outbox_core.tasks.running.attempt import Attempt
 from outbox_core.tasks.running.batch import QUIET_TRACER, Tracers, run_batch
-from outbox_core.tasks.running.claimed import drop_reason, has_expired
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.running.named import KeyGiver, report_unmarked
 from outbox_core.tasks.sending.calls import build_call, rank_of

@@ -11,8 +11,8 @@ from celery.exceptions import (
 )
 
 from outbox_core.common.redaction import REDACTED, redact_arguments, redact_value
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.flow import BACKFILL_RANK
-from outbox_core.tasks.display import read_message
 from outbox_core.tasks.internals import TIME_LIMITS
 from outbox_core.tasks.sending.calls import RANK
 from outbox_core.tasks.sql.uses import raise_refusal

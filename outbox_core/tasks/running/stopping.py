@@ -7,11 +7,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS, Id, as_id, is_event_id, split_key, task_key
-from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.ending import storing_revoked
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.matches import may_be_call_id
 from outbox_core.effects.model import DEFAULT_TENANT, Revoked
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.pauses import PAUSE_COPY_AGE
 from outbox_core.effects.revocations import LONGEST_TRANSACTION, applies, await_commit_or_polls
 from outbox_core.effects.running import current_tenant

@@ -6,12 +6,13 @@ import json
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
+from outbox_core.effects.call_messages import ENCODED, read_message
 from outbox_core.effects.chunks import KEPT, LARGE, OUTLINED_ARGS
 from outbox_core.effects.flow import BACKFILL_RANK, OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.stored_queues import broker_queue, task_of
-from outbox_core.tasks.display import ENCODED, PARAMETERS, WITHOUT_CANVAS, read_message
+from outbox_core.tasks.display import PARAMETERS, WITHOUT_CANVAS
 from outbox_core.tasks.headers import RESULTS_OF, context_headers
 
 if TYPE_CHECKING:

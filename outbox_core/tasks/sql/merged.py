@@ -16,7 +16,8 @@ from outbox_core.effects.unique import receipt_key
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.store import ResultStore, StoredValue
+    from outbox_core.effects.stored_values import StoredValue
+    from outbox_core.store import ResultStore
 
 COPY_RESULT = "outbox.copy_result"
 

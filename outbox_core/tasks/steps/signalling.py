@@ -16,6 +16,7 @@ from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id,
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.common.system import retry_transient
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import NewTask
@@ -31,7 +32,6 @@ from outbox_core.errors import (
     UnreachableError,
 )
 from outbox_core.events.transaction import OutboxTransaction
-from outbox_core.tasks.display import read_message
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
 from outbox_core.tasks.sending.reused import read_duplicates
 from outbox_core.tasks.sending.storing import enqueue_tasks

@@ -15,6 +15,7 @@ from celery import Celery, Task
 from kombu.entity import Exchange, Queue
 
 from outbox_core.common.ids import is_id
+from outbox_core.effects.stored_queues import TICKS_SUFFIX
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.sending.producer import BoundedProducer
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
 # Loaded by path, because the application may have its own module called beat_schedule.
 TICKS = runpy.run_path(str(Path(__file__).parents[3] / "beat_schedule.py"))["TICKS"]
 
-TICKS_SUFFIX = ".outbox-ticks"
 
 _beat_logger = logging.getLogger("tasks.beat")
 _logger = logging.getLogger("outbox.bootstrap")

@@ -12,12 +12,12 @@ from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from outbox_core.common.background import in_background
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.quotas import is_no_rate
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
-from outbox_core.tasks.display import read_message
 from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.notices import STORED
 from outbox_core.tasks.task import is_durable

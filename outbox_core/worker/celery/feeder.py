@@ -15,9 +15,9 @@ from celery.worker import state
 
 from outbox_core.common.background import log_in_background
 from outbox_core.effects.job import Job
+from outbox_core.effects.stored_queues import TICKS_SUFFIX
 from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import UnreachableError
-from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.celery.failed_start import report_failed_start
 from outbox_core.worker.celery.internals.consumer import flushing_events_with
 from outbox_core.worker.celery.internals.pool import PreforkPool, semaphore_queue
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.worker.celery.install import Installation
-    from outbox_core.worker.celery.pool_process import PoolCall
     from outbox_core.worker.dispatcher import Dispatcher
+    from outbox_core.worker.pool import PoolCall
 
 _logger = logging.getLogger("outbox.dispatcher")
 

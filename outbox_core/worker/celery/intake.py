@@ -19,8 +19,8 @@ from outbox_core.tasks.sending.received import Received
 from outbox_core.tasks.sending.routing import delivered_queue
 from outbox_core.tasks.serialization import encode_message
 from outbox_core.worker.celery.beat_calls import check_beat_call, is_from_beat
-from outbox_core.worker.celery.pool_process import PoolCall
 from outbox_core.worker.loop import POLL_S
+from outbox_core.worker.pool import PoolCall
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -77,24 +77,6 @@ POOL_CALLS: Mapping[str, Callable[..., Any]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class PoolCall:
-    """Work without an effect that calls user code, and so runs in the pool, such as a consumer's poll.
-
-    `name` is a key of `POOL_CALLS`. `done` receives the return value, or None if the call failed.
-    """
-
-    name: str
-    args: tuple[Any, ...]
-    time_limit_s: float
-    done: Callable[[Any], None]
-
-    @property
-    def shown_args(self) -> list[str]:
-        """The names among its arguments. The others may hold an application's data."""
-        return [one for one in self.args if isinstance(one, str)]
-
-
 @dataclass
 class Reply:
     """A job's result, and what Celery's request reports about it.

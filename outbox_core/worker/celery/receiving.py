@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.running.app_tasks import AppTasks
     from outbox_core.tasks.running.handler import Handler
     from outbox_core.worker.celery.host import RequestHost
-    from outbox_core.worker.celery.pool_process import PoolCall
+    from outbox_core.worker.pool import PoolCall
 
 _logger = logging.getLogger("celery.worker.strategy")
 

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome, Settlement
     from outbox_core.worker.celery.host import RequestHost
-    from outbox_core.worker.celery.pool_process import PoolCall
+    from outbox_core.worker.pool import PoolCall
 
 _logger = logging.getLogger("celery.worker.request")
 

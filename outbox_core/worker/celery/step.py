@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 from celery import bootsteps
 from celery.worker import state
 
+from outbox_core.effects.stored_queues import TICKS_SUFFIX
 from outbox_core.handlers import registry
 from outbox_core.outbox import Outbox
-from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.celery.broker import keep_reconnecting, trim_queue
 from outbox_core.worker.celery.control import extend_panel
 from outbox_core.worker.celery.failed_start import exit_on_error

@@ -77,7 +77,7 @@ class SlowEndpoints:
 
 
 class Endpoints(Gate):
-    """Limits the deliveries to each URL. It counts the held jobs each time, so a job that ends in any way frees its place."""
+    """Limits the deliveries to each URL. It counts the held jobs, so a job that ends in any way frees its place."""
 
     def __init__(self, runtime: Runtime, held: HeldJobs, pool: Pool) -> None:
         self._runtime = runtime

@@ -6,10 +6,9 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.effects.model import DueEffect
-from outbox_core.effects.stored_queues import broker_queue, is_separate
+from outbox_core.effects.stored_queues import TICKS_SUFFIX, broker_queue, is_separate
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.worker import timings
-from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.dispatch.distributor import Distributor
 from outbox_core.worker.dispatch.messages import Expected, Found, Notice, OthersPolled
 from outbox_core.worker.dispatch.peers import EVENTS, isolated_topic

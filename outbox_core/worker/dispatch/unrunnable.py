@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import Scope, Unrunnable
+from outbox_core.effects.runnable import drop_reason, is_paused
 from outbox_core.effects.stored_queues import (
     broker_queue,
     endpoint_of,
@@ -23,7 +24,6 @@ from outbox_core.effects.stored_queues import (
     unlimited_queue,
 )
 from outbox_core.errors import AccessDeniedError
-from outbox_core.tasks.running.claimed import drop_reason, is_paused
 from outbox_core.worker import timings
 from outbox_core.worker.loop import POLL_S
 

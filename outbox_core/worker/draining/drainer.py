@@ -15,12 +15,12 @@ from outbox_core.operations.handover import Handovers
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.stores.mongo.polling import SAMPLE
 from outbox_core.worker import timings
-from outbox_core.worker.celery.pool_process import PoolCall
 from outbox_core.worker.dispatch.peers import EVENTS
 from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.loop import IDLE, POLL_S, Loop
 from outbox_core.worker.pacing import Spacing, TenantQueue
+from outbox_core.worker.pool import PoolCall
 from outbox_core.worker.upkeep.ticks import hint_undrained
 
 if TYPE_CHECKING:

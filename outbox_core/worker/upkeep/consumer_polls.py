@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from outbox_core.errors import OutboxError
 from outbox_core.handlers import observers
-from outbox_core.worker.celery.pool_process import PoolCall
 from outbox_core.worker.loop import IDLE, Loop
 from outbox_core.worker.pacing import TenantQueue
+from outbox_core.worker.pool import PoolCall
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

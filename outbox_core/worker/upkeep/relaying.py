@@ -8,9 +8,9 @@ from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.stored_queues import TICKS_SUFFIX
 from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.sql.relay import Relay
-from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.dispatch.peers import RELAY
 from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.pacing import Spacing

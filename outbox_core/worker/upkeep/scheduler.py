@@ -15,8 +15,8 @@ from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL
 from outbox_core.errors import DefinitiveError, UnreachableError
 from outbox_core.tasks.periodic.firing import Firing
 from outbox_core.tasks.periodic.syncing import EntrySync
-from outbox_core.worker.celery.pool_process import PoolCall
 from outbox_core.worker.loop import POLL_S, Loop
+from outbox_core.worker.pool import PoolCall
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -3,8 +3,8 @@
 from dataclasses import replace
 from functools import partial
 
-from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.flow import Flow
+from outbox_core.effects.operator_request import operator_request
 from outbox_core.effects.repeats import LaunchName
 from outbox_core.operations.backfill.running import Backfill
 from outbox_core.operations.backfill.selecting import event_range

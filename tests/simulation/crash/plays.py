@@ -18,8 +18,8 @@ from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Binding, Board, Card, CardChange
 from outbox_core.common.ids import join_key
 from outbox_core.effects.admission import Admission
-from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.held import HeldJobs
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,

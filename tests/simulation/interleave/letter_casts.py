@@ -6,7 +6,8 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.dead_letters import DeadFilter, OperatorRequest, Settling
+from outbox_core.effects.dead_letters import DeadFilter, Settling
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.dead_letters import settle_dead_letters
 from outbox_core.operations.replay import RateLimiter

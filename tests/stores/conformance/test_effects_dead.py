@@ -17,9 +17,9 @@ from outbox_core.effects.dead_letters import (
     LetterGroup,
     LetterKind,
     LetterPosition,
-    OperatorRequest,
     order_of,
 )
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.effects.outcomes import Settlement
 from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo import dead_pages

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.common.ids import join_key
-from outbox_core.effects.dead_letters import REPAIRED, OperatorRequest
+from outbox_core.effects.dead_letters import REPAIRED
+from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.effects.store import CreatedEffect
 from outbox_core.errors import ContentionError
 from outbox_core.events.model import Event, Horizon, Tombstone, Undecodable

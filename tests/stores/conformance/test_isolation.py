@@ -11,12 +11,13 @@ import pytest
 from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.effects import states as lifecycle
 from outbox_core.effects.chords import CHECK, ChordEnded, ChordStarted, check_call
-from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest, operator_request
+from outbox_core.effects.dead_letters import DeadFilter, LetterPosition
 from outbox_core.effects.endpoints import endpoint_key
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.leases import Held
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.named import Named
+from outbox_core.effects.operator_request import OperatorRequest, operator_request
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.places import Place

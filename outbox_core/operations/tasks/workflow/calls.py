@@ -6,9 +6,10 @@ from collections import Counter, defaultdict
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.paths import step_label
 from outbox_core.effects.steps import StepKind
-from outbox_core.tasks.display import one_line, read_message
+from outbox_core.tasks.display import one_line
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence

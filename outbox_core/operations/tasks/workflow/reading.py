@@ -11,6 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.payload import stored_ids, stored_text
+from outbox_core.effects.call_messages import read_message
 from outbox_core.effects.chords import ChordState, end_task_id
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.places import Place, root_key, stored_place
@@ -18,7 +19,6 @@ from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold
-from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewEffect
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.states import Edge
 
 NO_DEAD_EVENTS = {"kind": {"$ne": DEAD_EVENT}}

@@ -22,8 +22,8 @@ from outbox_core.effects.states import State
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_effect
+from outbox_core.stores.codec.queues import one_queue
 from outbox_core.stores.codec.runs import LAUNCHED, split_launch_id
-from outbox_core.stores.codec.tasks import one_queue
 from outbox_core.stores.codec.transitions import DUE, MALFORMED, NOW, edge_filter, edge_update, own_entry
 from outbox_core.stores.mongo.client import LINEARIZABLE, TOLERANT
 from outbox_core.stores.mongo.documents import decode, decode_leniently, ids_of, raw

@@ -11,7 +11,7 @@ from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.pauses import PauseKind, Scope, Unrunnable
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.tasks import in_queue
+from outbox_core.stores.codec.queues import in_queue
 from outbox_core.stores.codec.transitions import DUE
 from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections

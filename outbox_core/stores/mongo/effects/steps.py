@@ -12,8 +12,8 @@ from outbox_core.effects import states
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import MAX_SIGNALS, Caller, Recipient, RevokedError, Workflow
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.stored_values import StoredValue
 from outbox_core.errors import ClaimLostError, InvalidInputError
-from outbox_core.store import StoredValue
 from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.results import NOT_RELAYED, RESULTS, value_document

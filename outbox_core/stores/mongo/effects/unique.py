@@ -27,9 +27,9 @@ from outbox_core.effects.model import Enqueued, Origin
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
 from outbox_core.effects.places import stored_place
 from outbox_core.effects.staged import StagedKey, key_of_calls
+from outbox_core.effects.stored_values import StoredValue
 from outbox_core.effects.unique import receipt_key, unique_of
 from outbox_core.errors import InvariantError, TransientError
-from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.stores.codec.results import RESULTS, value_document
 from outbox_core.stores.codec.unique import expires_of, is_superseded_by, merged_fields, waits

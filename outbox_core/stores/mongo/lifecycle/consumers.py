@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from bson.raw_bson import RawBSONDocument
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.lifecycle.consumers import Consumer, DeliveryLetter, Start
     from outbox_core.lifecycle.events import StreamEntry
     from outbox_core.lifecycle.states import DeliveryEdge

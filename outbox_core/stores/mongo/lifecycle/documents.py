@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.consumers import Consumer
     from outbox_core.lifecycle.events import StreamEntry
 
-BY_ID = [("_id", 1)]
-"""Hint for all writes by id. Without it, the planner may scan all of the tenant's documents."""
 
 POLLABLE: dict[str, Any] = {"retired_at": None, "paused_at": None, "stopped_for": {"$in": ["", None]}}
 """Matches consumers that can be polled. The `due` index contains only those that are neither retired nor paused."""
@@ -53,11 +51,6 @@ def written_at(document: RawBSONDocument) -> datetime:
         raise InvariantError("a document was written without a timestamp")
     at: datetime = found.as_datetime(CODEC)
     return at
-
-
-def before_now(duration: timedelta) -> dict[str, Any]:
-    """Return an expression for the server time minus `duration`."""
-    return {"$subtract": [NOW, int(duration.total_seconds() * 1_000)]}
 
 
 def lease_expired(longest: timedelta) -> dict[str, Any]:

@@ -12,7 +12,8 @@ from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
 from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.lifecycle.documents import BY_ID, POLLABLE, lease_expired
+from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.lifecycle.documents import POLLABLE, lease_expired
 from outbox_core.stores.mongo.lifecycle.updates import from_now
 
 if TYPE_CHECKING:

@@ -13,11 +13,11 @@ from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, event_
 from outbox_core.lifecycle.store import StreamPage
 from outbox_core.stores.codec.base import StoredDocument, Whole, why_invalid
 from outbox_core.stores.codec.lifecycle import OUTBOX, SEQUENCES, damaged_counter, event_document
-from outbox_core.stores.codec.transitions import NOW
+from outbox_core.stores.codec.transitions import NOW, before_now
 from outbox_core.stores.mongo.documents import decode_leniently, raw, whole_number
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.lifecycle.documents import before_now, decode_entry
+from outbox_core.stores.mongo.lifecycle.documents import decode_entry
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:

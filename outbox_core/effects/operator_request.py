@@ -1,0 +1,46 @@
+"""Who has asked for a change of stored work, and why."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from outbox_core.common.ids import require_id
+from outbox_core.errors import InvalidInputError
+
+_MAX_BY_CHARS = 200
+
+_MAX_WHY_CHARS = 300
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OperatorRequest:
+    """Who requested an action and why, for the audit log. `operation` identifies one command across its retries.
+
+    A replay `from_start` forgets a task's steps. One `from_step` forgets those at `step_positions`.
+    With `accept_changes`, a task that is made due loses its open wait.
+    """
+
+    by: str
+    why: str
+    operation: str
+    from_start: bool = False
+    from_step: str = ""
+    step_positions: tuple[int, ...] = ()
+    accept_changes: bool = False
+
+
+def operator_request(by: object, why: object, operation: str) -> OperatorRequest:
+    """Build a request. Raises InvalidInputError unless `by` and `why` are each one non-empty line."""
+    return OperatorRequest(
+        by=_require_line(by, "by", _MAX_BY_CHARS, "the operator's name"),
+        why=_require_line(why, "why", _MAX_WHY_CHARS, "the reason"),
+        operation=require_id(operation, "operation"),
+    )
+
+
+def _require_line(text: object, name: str, max_chars: int, description: str) -> str:
+    if not isinstance(text, str) or not text.strip() or len(text) > max_chars or not text.isprintable():
+        raise InvalidInputError(
+            f"{name}: give {description} in one line of up to {max_chars} characters for the audit log"
+        )
+    return text
