@@ -24,12 +24,12 @@ from outbox_core.events.bots import Bot
 from outbox_core.events.following.followers import EventFollowers
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.events.staged import relay_tenant
+from outbox_core.feature_runtime import Runtime
 from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.kinds import all_kinds
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import register_if_new
 from outbox_core.outbox import Outbox
-from outbox_core.runtime import Runtime
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.clock import MemoryClock
 from outbox_core.stores.memory.store import MemoryStore

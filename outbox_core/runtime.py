@@ -1,11 +1,11 @@
-"""What every feature needs from its process: the clock, hints, handlers, limits and telemetry."""
+"""What the engine needs from its process: the clock, hints, tasks, limits and telemetry."""
 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from outbox_core.common.checks import Checks
 from outbox_core.common.limits import Limits
@@ -15,38 +15,42 @@ from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.model import LAUNCH, TASK
 from outbox_core.effects.quotas import Quota
 from outbox_core.effects.stored_queues import named_queue
-from outbox_core.handlers import Registry
 from outbox_core.telemetry.context import LogThrottle, Spans
 from outbox_core.telemetry.meters import Meters
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
-    from outbox_core.boards.projectors import Projector
     from outbox_core.effects.extending import Kind
     from outbox_core.effects.hints import Hints
     from outbox_core.effects.job import Finished
     from outbox_core.effects.model import Effect
     from outbox_core.effects.workers import Service
-    from outbox_core.events.bots import Bot
-    from outbox_core.lifecycle.consumers import PollReport
-    from outbox_core.lifecycle.events import LifecycleEvent
-    from outbox_core.lifecycle.observers import Observer
-    from outbox_core.tasks.registry import TaskHandler, Tasks
 
 
-class LifecycleListeners:
-    """Best-effort callbacks for lifecycle events. No call raises. This base class ignores all reports."""
+class Handler(Protocol):
+    """A task or bot that this process can run."""
 
-    def committed(self, event: LifecycleEvent) -> None:
-        """Report a change that this process has just committed.
+    @property
+    def flow(self) -> Flow:
+        """Its limits and ordering. A task's queue and priority are chosen for each call."""
 
-        Listeners receive the stored event immediately, in this thread. The notification follows within AUDIT_BOUND, at
-        most once.
-        """
 
-    def polled(self, report: PollReport) -> None:
-        """Report a poll's result to audit and metrics callbacks, within AUDIT_BOUND."""
+class EngineTask(Handler, Protocol):
+    """A durable task that this process can run."""
+
+    def name_and_queue(self, queue: str) -> tuple[str, str]:
+        """Return Celery's names for the task and for a stored queue."""
+
+
+class EngineTasks(Protocol):
+    """The durable tasks of this process."""
+
+    def get(self, bot_id: str, /) -> EngineTask | None:
+        """Return the task with this bot id, or None."""
+
+    def keys(self) -> Collection[str]:
+        """Return the bot ids of the application's tasks."""
 
 
 RunScope: TypeAlias = "Callable[[str, str], AbstractContextManager[None]]"
@@ -69,36 +73,29 @@ def _never() -> bool:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Runtime:
-    """The process-level dependencies of every feature.
+class EngineRuntime:
+    """The engine's dependencies in one process.
 
-    `worker` identifies this process in effects, and `writer` in lifecycle events. `stopping` returns True during
-    shutdown. `log_throttle` limits repeated alarms, and `meters` and `spans` record telemetry.
+    `worker` identifies this process in effects. `stopping` returns True during shutdown. `log_throttle` limits repeated
+    alarms, and `meters` and `spans` record telemetry.
     """
 
     clock: Clock
     entropy: Entropy
     hints: Hints
-    bots: Registry[Bot]
-    projectors: Registry[Projector] = field(default_factory=Registry)
-    observers: Registry[Observer] = field(default_factory=Registry)
-    listeners: LifecycleListeners = field(default_factory=LifecycleListeners)
     interrupt: Interrupt = field(default_factory=Interrupt)
     limits: Limits = field(default_factory=Limits)
     log_throttle: LogThrottle = field(default_factory=LogThrottle)
     meters: Meters = field(default_factory=Meters)
     spans: Spans = field(default_factory=Spans)
     worker: str = "local"
-    writer: str = "local"
     stopping: Callable[[], bool] = _never
     scope: RunScope = no_scope
     kinds: Callable[[], Mapping[str, Kind]] = dict
     """Returns the kinds of work that this process can run, under TASK and LAUNCH."""
-    tasks: Tasks = field(default_factory=dict[str, "TaskHandler"])
+    tasks: EngineTasks = field(default_factory=dict[str, EngineTask])
     controls: KnownControls = field(default_factory=KnownControls)
     checks_without_app: Checks = field(default_factory=Checks)
-    drained_types: set[str] = field(default_factory=set)
-    """The event types that this process has drained, so that it logs an unmatched one once."""
 
     @property
     def service(self) -> Service:
@@ -130,11 +127,19 @@ class Runtime:
         """Return a stored queue under the name of this process's default queue, if it has none."""
         return named_queue(queue, self.default_queue)
 
+    def handler(self, bot_id: str) -> Handler | None:
+        """Return this process's code for a task or bot, or None if it has none."""
+        return self.tasks.get(bot_id)
+
+    def bot_ids(self) -> Sequence[str]:
+        """Return the ids of this process's handlers that are not tasks. The engine alone has none."""
+        return ()
+
     def flow(self, bot_id: str) -> Flow:
         """Return the flow options of a bot or task, or NO_FLOW if this process does not know it."""
         if not bot_id:
             return NO_FLOW
-        handler = self.bots.get(bot_id) or self.tasks.get(bot_id)
+        handler = self.handler(bot_id)
         return NO_FLOW if handler is None else handler.flow
 
     def quota(self, bot_id: str) -> Quota | None:
@@ -147,10 +152,10 @@ class Runtime:
 
     def declared_batches(self) -> dict[str, tuple[int, float]]:
         """Return the size and the wait in seconds of the batches of this process's bots and tasks."""
-        batches = {bot_id: self.flow(bot_id).batch for bot_id in (*self.bots.ids(), *self.tasks.keys())}
+        batches = {bot_id: self.flow(bot_id).batch for bot_id in (*self.bot_ids(), *self.tasks.keys())}
         return {bot_id: (one.size, one.wait_for.total_seconds()) for bot_id, one in batches.items() if one}
 
     def declared_quotas(self) -> dict[str, Quota]:
         """Return the limits that this process's code gives to its bots and tasks, by their ids."""
-        flows = {bot_id: self.flow(bot_id) for bot_id in (*self.bots.ids(), *self.tasks.keys())}
+        flows = {bot_id: self.flow(bot_id) for bot_id in (*self.bot_ids(), *self.tasks.keys())}
         return {bot_id: flow.quota(bot_id) for bot_id, flow in flows.items() if flow.limited}

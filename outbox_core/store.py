@@ -3,28 +3,27 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
+from outbox_core.effects.handles import EngineGroup, EngineMaintenance, EngineStore
 from outbox_core.effects.states import State
 from outbox_core.lifecycle.store import CardEntities, LifecycleMaintenance
 from outbox_core.telemetry.metrics import MetricsStore
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.boards.model import BoardStore, CardStore
     from outbox_core.common.transactions import Transaction, Transactions
-    from outbox_core.effects.leases import LeaseStore
-    from outbox_core.effects.limits import LimiterStore
     from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.outcomes import RunRecord
-    from outbox_core.effects.pauses import PauseStore, Scope
+    from outbox_core.effects.pause_store import PauseStore
+    from outbox_core.effects.pauses import Scope
     from outbox_core.effects.server_clock import FutureTimes
-    from outbox_core.effects.store import EffectStore, EffectWriter
+    from outbox_core.effects.store import EffectStore
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.stored_values import StoredValue
-    from outbox_core.effects.workers import WorkerStore
     from outbox_core.effects.workflow_reads import WorkflowReads
     from outbox_core.effects.write_refusals import WriteProbe
     from outbox_core.events.data import EventData
@@ -64,7 +63,7 @@ OWNED = {"subscriptions": "trigger_subscriptions", "consumers": "lifecycle_consu
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TenantStore:
-    """The stores bound to one tenant. They never read or change another tenant's data."""
+    """An `EngineTenant` with the features' stores. They never read or change another tenant's data."""
 
     tenant_id: str
     log: EventLog
@@ -87,8 +86,16 @@ class TenantStore:
         """The cards as consumers see them. With this, the handle is a LifecycleStore."""
         return CardEntities(self.cards)
 
+    def pauses(self) -> frozenset[Scope]:
+        """Read the active pauses that apply to the tenant's work."""
+        return self.subscriptions.pauses()
 
-class Store(Protocol):
+
+Stores: TypeAlias = "Callable[[str], TenantStore]"
+"""Returns a tenant's store. A run calls it only if it needs a transaction."""
+
+
+class Store(EngineStore, Protocol):
     """All tenants of one database."""
 
     @property
@@ -124,10 +131,6 @@ class Store(Protocol):
         """The storage of the result backend."""
 
     @property
-    def limiters(self) -> LimiterStore:
-        """Concurrency and rate limits."""
-
-    @property
     def schedules(self) -> ScheduleStore:
         """The cron schedules of all tenants."""
 
@@ -142,10 +145,6 @@ class Store(Protocol):
     @property
     def all_tenants(self) -> SubscriptionStore:
         """The subscriptions under the tenant ALL_TENANTS. Change the declared ones only through `declarations`."""
-
-    @property
-    def workers(self) -> WorkerStore:
-        """What workers report about themselves."""
 
     @property
     def future_times(self) -> FutureTimes:
@@ -182,12 +181,8 @@ class LaunchData(NamedTuple):
     subscriptions: dict[str, Subscription | str]
 
 
-class TenantGroup(Protocol):
+class TenantGroup(EngineGroup, Protocol):
     """A handle for the named tenants only. Every call may raise TransientError, even if partly applied."""
-
-    @property
-    def effects(self) -> EffectWriter:
-        """The effects of these tenants."""
 
     @property
     def staged(self) -> StagedEventStore:
@@ -212,16 +207,9 @@ class TenantGroup(Protocol):
     def launches(self, event_ids: IdsByTenant, sub_ids: IdsByTenant) -> Mapping[str, LaunchData]:
         """Return `EventLog.get` and `SubscriptionStore.get` for each tenant in `event_ids`, with one read."""
 
-    def pauses(self) -> Mapping[str, frozenset[Scope]]:
-        """Return each tenant's active pauses: its own, and those of its subscriptions and bots."""
 
-
-class Maintenance(LifecycleMaintenance, Protocol):
+class Maintenance(EngineMaintenance, LifecycleMaintenance, Protocol):
     """Every call may raise TransientError. Pages of tenants are in ascending order after `after`."""
-
-    @property
-    def leases(self) -> LeaseStore:
-        """The leases of all tenants' effects."""
 
     @property
     def retention(self) -> RetentionStore:
@@ -245,9 +233,6 @@ class Maintenance(LifecycleMaintenance, Protocol):
 
     def unfinished_tenants(self) -> Sequence[str]:
         """Return tenants with a pending, claimed or paused effect."""
-
-    def estimated_now(self) -> datetime:
-        """Return the server time, up to one round trip early. It usually needs no command."""
 
     def cache_bytes(self) -> int | None:
         """Return the size of MongoDB's cache, or None if the server does not say. Raises no store error."""

@@ -17,11 +17,12 @@ from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntrop
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.common.wait_budget import wait_budget
 from outbox_core.errors import ConfigurationError
+from outbox_core.feature_runtime import Runtime
 from outbox_core.handlers import observers, projectors, registry
 from outbox_core.kinds import all_kinds
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.lifecycle.placement import ConsumerLocation
-from outbox_core.runtime import RunScope, Runtime, no_scope
+from outbox_core.runtime import RunScope, no_scope
 from outbox_core.settings import Settings, secrets_of
 from outbox_core.tasks import framework
 from outbox_core.tasks.sql.rows import is_sql_session, is_sql_transaction

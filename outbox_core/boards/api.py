@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.boards.changes import CardChanged, ColumnChanged, Decision
     from outbox_core.common.transactions import Transaction
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
 
 

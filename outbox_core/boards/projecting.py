@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.events.launching import EventJob
     from outbox_core.events.model import Event
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
 
 
 def check_projection(runtime: Runtime, job: EventJob) -> Outcome | None:

@@ -23,7 +23,7 @@ from outbox_core.tasks.sending.after_commit import PendingRows
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.effects.batches import Batch
+    from outbox_core.effects.handles import EngineStore
     from outbox_core.effects.model import Claim
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.runtime import EngineRuntime
 
 ALL_TENANTS = ""
 """Given to `is_closed` instead of a tenant's id, it asks whether the queue is closed to every tenant."""
@@ -49,7 +49,7 @@ Waiting: TypeAlias = "Mapping[str, Sequence[Row]]"
 """The effects of each tenant that has any, in claim order."""
 
 
-def is_closed(runtime: Runtime, queue: str, tenant_id: str) -> bool:
+def is_closed(runtime: EngineRuntime, queue: str, tenant_id: str) -> bool:
     """Return whether a hold, rate, batch or missing task keeps a tenant, or ALL_TENANTS, waiting in this process."""
     queue = runtime.named_queue(queue)
     quota = runtime.quota(limiter_key(queue))
@@ -69,7 +69,7 @@ class Admission:
     Until then the batch still looks free, so other workers leave the tenant to their next poll.
     """
 
-    def __init__(self, store: Store, runtime: Runtime, queue: str) -> None:
+    def __init__(self, store: EngineStore, runtime: EngineRuntime, queue: str) -> None:
         self.store = store
         self.limits: list[QueueLimit] = []
         self.tenant_slots: list[QueueLimit] = []
@@ -84,7 +84,7 @@ class Admission:
         self._has_two_limits = bool(self._quota and runtime.limits.tenant_slots)
 
     @classmethod
-    def of(cls, store: Store, runtime: Runtime, queue: str) -> Admission | None:
+    def of(cls, store: EngineStore, runtime: EngineRuntime, queue: str) -> Admission | None:
         """Return None if no limit applies to the queue, or none does any longer."""
         limited = runtime.limits.tenant_slots or runtime.quota(limiter_key(queue))
         return cls(store, runtime, queue) if limited else None

@@ -12,8 +12,8 @@ from outbox_core.effects.causes import SOURCE, Caller, batch_source, caused_by
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.job import Stores
     from outbox_core.effects.model import Effect
+    from outbox_core.store import Stores
 
 
 def batch_caller(stores: Stores, effects: Sequence[Effect], claim_id: str) -> Caller:

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.job import Finished, Stores
+    from outbox_core.effects.job import Finished
+    from outbox_core.store import Stores
 
 UNSUBSCRIBED = (DropReason.SUBSCRIPTION_DISABLED, DropReason.SUBSCRIPTION_NOT_FOUND)
 """The outcomes of the launches that a backfill replaces."""

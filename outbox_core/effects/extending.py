@@ -9,12 +9,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.job import Finished, Job, Stores
+    from outbox_core.effects.handles import EngineGroup, EngineTenants
+    from outbox_core.effects.job import Finished, Job
     from outbox_core.effects.model import Claim
     from outbox_core.effects.outcomes import Outcome, Rerouted
     from outbox_core.effects.pauses import Scope
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantGroup
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.stores.mongo.polling import Polled
     from outbox_core.worker.loop import Loop
 
@@ -25,8 +25,8 @@ class Accepting:
 
     claim: Claim
     jobs: Sequence[Job]
-    stores: Stores
-    group: TenantGroup | None
+    stores: EngineTenants
+    group: EngineGroup | None
     """A handle for all of the claim's tenants. Only a dispatcher has one."""
     pauses: Mapping[str, frozenset[Scope]]
     """The pauses of each tenant, as far as they have been read."""
@@ -38,7 +38,7 @@ class Accepting:
         pauses = dict(self.pauses)
         for effect in self.claim.effects:
             if effect.tenant_id not in pauses:
-                pauses[effect.tenant_id] = self.stores(effect.tenant_id).subscriptions.pauses()
+                pauses[effect.tenant_id] = self.stores(effect.tenant_id).pauses()
         self.pauses = pauses
 
 
@@ -53,25 +53,25 @@ class Kind(Protocol):
     def prepare(self, accepting: Accepting) -> None:
         """Read what `check` needs, once for each claim. Every kind receives all of the claim's jobs."""
 
-    def set_policy(self, runtime: Runtime, job: Job) -> None:
+    def set_policy(self, runtime: EngineRuntime, job: Job) -> None:
         """Copy the retry policy, time limit and retention of the job's code to the job."""
 
-    def check(self, runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
+    def check(self, runtime: EngineRuntime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
         """Return the outcome of a job that must not run, or None if it must. Calls no user code and no store."""
 
-    def is_batch(self, runtime: Runtime, job: Job) -> bool:
+    def is_batch(self, runtime: EngineRuntime, job: Job) -> bool:
         """Return whether the job runs through `run_batch`."""
 
-    def run(self, stores: Stores, runtime: Runtime, job: Job) -> Outcome | None:
+    def run(self, stores: EngineTenants, runtime: EngineRuntime, job: Job) -> Outcome | None:
         """Run a job and return its outcome, or None if there is nothing to store."""
 
-    def run_batch(self, stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence[Outcome | None]:
+    def run_batch(self, stores: EngineTenants, runtime: EngineRuntime, jobs: Sequence[Job]) -> Sequence[Outcome | None]:
         """Run the jobs of a batch together, and return an outcome for each."""
 
     def needs_transaction(self, finished: Finished) -> bool:
         """Return whether `write_with` stores something with this outcome, which may be of any kind."""
 
-    def write_with(self, stores: Stores, transaction: Transaction, finished: Sequence[Finished]) -> None:
+    def write_with(self, stores: EngineTenants, transaction: Transaction, finished: Sequence[Finished]) -> None:
         """Store what must commit together with these outcomes, which may be of any kind."""
 
 

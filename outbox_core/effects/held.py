@@ -30,10 +30,11 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.common.limits import Limits
-    from outbox_core.effects.job import Job, Stores
+    from outbox_core.effects.handles import EngineTenants
+    from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
 
 
 _DROPPED_BEFORE_THE_RUN = (DropReason.EXPIRED, DropReason.LABEL_SPENT, DropReason.CARD_GONE)
@@ -64,7 +65,10 @@ class HeldJobs:
     """
 
     def __init__(
-        self, stores: Stores, runtime: Runtime, effects_of: Callable[[Sequence[str]], EffectWriter] | None = None
+        self,
+        stores: EngineTenants,
+        runtime: EngineRuntime,
+        effects_of: Callable[[Sequence[str]], EffectWriter] | None = None,
     ) -> None:
         """`effects_of` returns a handle for several tenants. It is needed if one write may cover more than one."""
         self._stores = stores

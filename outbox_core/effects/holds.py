@@ -11,8 +11,8 @@ from outbox_core.common.limits import duration_text, http_date, parse_duration
 from outbox_core.errors import ConfigurationError, TransientError
 
 if TYPE_CHECKING:
+    from outbox_core.effects.handles import EngineTenant
     from outbox_core.effects.quotas import Quota
-    from outbox_core.store import TenantStore
 
 HoldTime: TypeAlias = timedelta | datetime | float | str | bytes | None
 
@@ -25,7 +25,7 @@ MAX_HOLD = timedelta(days=31)
 _log = logging.getLogger("outbox.run")
 
 
-def hold_limit(store: TenantStore, quota: Quota, by: str, until: HoldTime, now: datetime) -> None:
+def hold_limit(store: EngineTenant, quota: Quota, by: str, until: HoldTime, now: datetime) -> None:
     """Hold a limit for the store's tenant. A longer hold stays.
 
     If the write fails, the caller must still reach its retry. The next call that is refused holds the limit again.
@@ -33,7 +33,7 @@ def hold_limit(store: TenantStore, quota: Quota, by: str, until: HoldTime, now: 
     hold_for(store, quota, by, hold_length(quota.name, until, now))
 
 
-def hold_for(store: TenantStore, quota: Quota, by: str, length: timedelta) -> None:
+def hold_for(store: EngineTenant, quota: Quota, by: str, length: timedelta) -> None:
     """Like `hold_limit`, for a length that has been checked."""
     if length <= timedelta(0):
         return

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from outbox_core.effects.cancellation import Cancellation
 from outbox_core.effects.model import Claim
@@ -17,7 +17,7 @@ from outbox_core.effects.work_kind import WorkKind
 from outbox_core.telemetry.context import bound
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
     from contextlib import AbstractContextManager
     from datetime import datetime
 
@@ -27,11 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Outcome, Settlement
     from outbox_core.effects.paths import PathChange
     from outbox_core.effects.steps import FailedSteps
-    from outbox_core.store import TenantStore
     from outbox_core.telemetry.task_runs import Timing
-
-Stores: TypeAlias = "Callable[[str], TenantStore]"
-"""Returns a tenant's store. A run calls it only if it needs a transaction."""
 
 
 @dataclass

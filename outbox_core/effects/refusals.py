@@ -11,13 +11,13 @@ from outbox_core.errors import InvalidInputError, TooLargeForCacheError, Unstora
 
 if TYPE_CHECKING:
     from outbox_core.effects.job import Finished
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
 
 REFUSALS = (InvalidInputError, UnstorableRowError, TooLargeForCacheError, UnicodeEncodeError)
 """The errors that no retry can cure, if an outcome that is written alone causes them."""
 
 
-def fail_refused(runtime: Runtime, finished: Finished, error: Exception) -> bool:
+def fail_refused(runtime: EngineRuntime, finished: Finished, error: Exception) -> bool:
     """Replace a refused outcome by a failure, and return whether there is anything new to write.
 
     If the failure is refused too, its calls are dropped one by one. Those that report to chords are kept longest.

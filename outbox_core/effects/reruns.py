@@ -15,16 +15,16 @@ if TYPE_CHECKING:
     from outbox_core.common.system import Entropy
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.chords import ChordMember
+    from outbox_core.effects.handles import EngineTenant
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import TransitionValues
     from outbox_core.effects.stored import StoredEffect
-    from outbox_core.store import TenantStore
 
 
 class Rerun:
     """Collects, for one transaction, the chords that must wait again. `finish` writes them."""
 
-    def __init__(self, store: TenantStore, entropy: Entropy, transaction: Transaction) -> None:
+    def __init__(self, store: EngineTenant, entropy: Entropy, transaction: Transaction) -> None:
         self._store = store
         self._entropy = entropy
         self._transaction = transaction

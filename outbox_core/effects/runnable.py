@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import Effect, StoredCall
     from outbox_core.effects.pauses import Scope
     from outbox_core.effects.stored import StoredEffect
-    from outbox_core.tasks.registry import TaskHandler
+    from outbox_core.runtime import EngineTask
 
 
-def is_paused(effect: Effect, handler: TaskHandler | None, pauses: frozenset[Scope]) -> bool:
+def is_paused(effect: Effect, handler: EngineTask | None, pauses: frozenset[Scope]) -> bool:
     """Return whether a pause holds a task. The handler gives its full name, and the name of the default queue."""
     selecting = [scope for scope in pauses if scope.kind in {PauseKind.PATTERN, PauseKind.QUEUE}]
     if selecting:

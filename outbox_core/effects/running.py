@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.effects.model import Effect
     from outbox_core.effects.outcomes import Outcome
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
 
 
 _T = TypeVar("_T")
@@ -71,7 +71,7 @@ def acting_for(tenant_id: str) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def attempt(runtime: Runtime, effect: Effect, name: str, *not_failures: type[Exception]) -> Iterator[None]:
+def attempt(runtime: EngineRuntime, effect: Effect, name: str, *not_failures: type[Exception]) -> Iterator[None]:
     """Enter the host's per-run scope, and log a failure inside it so that error trackers see the run's context."""
     with runtime.scope(name, effect.effect_id):
         try:
@@ -87,7 +87,7 @@ def attempt(runtime: Runtime, effect: Effect, name: str, *not_failures: type[Exc
 
 @contextmanager
 def running(
-    runtime: Runtime, job: Job, bot_id: str, limit: timedelta | None, soft: SoftLimit | None = None
+    runtime: EngineRuntime, job: Job, bot_id: str, limit: timedelta | None, soft: SoftLimit | None = None
 ) -> Iterator[None]:
     """Trace the block, interrupt it after `limit`, and record its duration even if it fails."""
     started = runtime.clock.monotonic()
@@ -139,7 +139,7 @@ def _safe_str(error: BaseException) -> str:
         return f"str() of the exception raised {type(str_error).__name__}"
 
 
-def contended(runtime: Runtime, effect: Effect, now: datetime, error: Exception) -> Postponed:
+def contended(runtime: EngineRuntime, effect: Effect, now: datetime, error: Exception) -> Postponed:
     """Postpone an effect by a random 0.2 to 2 s, so that conflicting transactions do not collide again.
 
     The delay grows to a tenth of the time already waited, up to a minute. A bot that always aborts its own transaction
@@ -151,7 +151,7 @@ def contended(runtime: Runtime, effect: Effect, now: datetime, error: Exception)
     return Postponed(max(delay, min(waited / 10, _MAX_BACKOFF)), f"its transaction was aborted: {error}")
 
 
-def report_unknown(runtime: Runtime, effect: Effect, outcome: PassedOver, now: datetime) -> None:
+def report_unknown(runtime: EngineRuntime, effect: Effect, outcome: PassedOver, now: datetime) -> None:
     """Log an effect that this worker cannot handle, and raise an alarm if it is older than UNKNOWN_KIND_ALARM.
 
     Each process logs each cause at most once an hour. The alarm stays active while effects are being passed over.

@@ -32,11 +32,12 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.job import Finished, Job, Stores
+    from outbox_core.effects.handles import EngineTenants
+    from outbox_core.effects.job import Finished, Job
     from outbox_core.effects.model import Claim, Enqueued, NewTask
     from outbox_core.effects.resuming import Resumption
     from outbox_core.effects.store import Claims, EffectWriter
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
 
 _log = logging.getLogger("outbox.slice")
 
@@ -51,7 +52,7 @@ class OutcomeWriter:
     """
 
     def __init__(
-        self, stores: Stores, runtime: Runtime, effects_of: Callable[[Sequence[str]], EffectWriter] | None
+        self, stores: EngineTenants, runtime: EngineRuntime, effects_of: Callable[[Sequence[str]], EffectWriter] | None
     ) -> None:
         self._stores = stores
         self._runtime = runtime
@@ -250,7 +251,7 @@ def _claims(finished: Sequence[Finished]) -> Claims:
 
 
 def settle_with(
-    effects: EffectWriter, runtime: Runtime, transaction: Transaction, finished: Sequence[Finished]
+    effects: EffectWriter, runtime: EngineRuntime, transaction: Transaction, finished: Sequence[Finished]
 ) -> list[NewTask]:
     """Write outcomes in a transaction, and return the calls to store with them. Raises ClaimLostError."""
     revoked = effects.settle_in(transaction, _claims(finished)) if finished else ()
@@ -267,7 +268,7 @@ def settle_with(
     return calls
 
 
-def frees_permit(runtime: Runtime, job: Job) -> bool:
+def frees_permit(runtime: EngineRuntime, job: Job) -> bool:
     """Return whether other effects may be waiting for the job's permit, which is free once its outcome is stored."""
     return is_separate(job.effect.queue) or bool(runtime.limits.tenant_slots)
 

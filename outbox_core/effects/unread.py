@@ -12,13 +12,13 @@ from outbox_core.errors import TransientError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.effects.handles import EngineTenant
     from outbox_core.effects.store import EffectWriter
-    from outbox_core.store import TenantStore
 
 _log = logging.getLogger("outbox.slice")
 
 
-def report_unread_signals(store: TenantStore, task_ids: Sequence[str]) -> None:
+def report_unread_signals(store: EngineTenant, task_ids: Sequence[str]) -> None:
     """Log the signals that these tasks have accepted, and ended without reading."""
     log_unread(store.effects, [task_key(store.tenant_id, task_id) for task_id in task_ids])
 

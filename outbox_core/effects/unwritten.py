@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Finished
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.work_kind import WorkKind
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
 
 _MAX_PER_TRANSACTION = 100
 _DOCUMENT_BYTES = 1_000
@@ -40,7 +40,7 @@ class Slowdown:
     """Whether it claims nothing at all, which bounds its memory if very many kinds of work are affected."""
 
 
-def outcome_write(runtime: Runtime, finished: Finished) -> Write[Finished]:
+def outcome_write(runtime: EngineRuntime, finished: Finished) -> Write[Finished]:
     """Describe the write that stores an outcome."""
     calls = () if finished.committed else finished.follow_ons
     keys = {call.key.name for call in calls if call.key} | {call.unique.key for call in calls if call.unique}

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscribing import NamedTask
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.registry import Tasks
 
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewEffect
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
 
 

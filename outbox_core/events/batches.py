@@ -41,12 +41,12 @@ from outbox_core.events.transaction import batch_transaction, commit_outcomes
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.job import Job, Stores
+    from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.events.bots import BotTransaction
     from outbox_core.events.launching import EventJob
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantStore
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Stores, TenantStore
 
 
 def run_launches(stores: Stores, runtime: Runtime, jobs: Sequence[EventJob]) -> list[Outcome | None]:

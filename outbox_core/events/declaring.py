@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.workers import Worker
     from outbox_core.events.subscriptions import Route, Subscription
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 IN_USE = (DeclarationState.WAITING, DeclarationState.ACTIVE)

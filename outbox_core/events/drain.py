@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from outbox_core.events.matching import MatchedEvents
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import Cursor, Head
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantGroup, TenantStore, Undrained
 
     Materialize = Callable[[EffectWriter, Sequence[NewEffect], datetime, Mapping[str, Undrained]], frozenset[str]]

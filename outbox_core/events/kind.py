@@ -34,12 +34,12 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.effects.extending import Accepting
-    from outbox_core.effects.job import Finished, Job, Stores
+    from outbox_core.effects.job import Finished, Job
     from outbox_core.effects.model import Claim, Effect
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantStore
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Stores, TenantGroup, TenantStore
 
 
 _log = logging.getLogger("outbox.slice")
@@ -56,8 +56,8 @@ class Launches:
     def prepare(self, accepting: Accepting) -> None:
         """Read the events, subscriptions and bindings of a claim, unless the drain that claimed it has done so."""
         claim = accepting.claim
-        stores = accepting.stores
-        group = accepting.group
+        stores = cast("Stores", accepting.stores)
+        group = cast("TenantGroup | None", accepting.group)
         contexts = cast("Mapping[str, ExecutionContext]", accepting.known)
         if contexts and group and _has_shared_launch(claim, contexts):
             accepting.pauses = group.pauses()

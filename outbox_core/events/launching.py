@@ -73,14 +73,13 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.model import Binding, Card
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.job import Stores
     from outbox_core.effects.model import Effect
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.bots import Bot, BotTransaction
     from outbox_core.events.model import Undecodable
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantGroup, TenantStore
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Stores, TenantGroup, TenantStore
 
 _T = TypeVar("_T")
 _RECREATION_MIN_AGE = SHORTEST_RETENTION / 2

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.effects.workers import Worker
     from outbox_core.events.store import Declaration
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 

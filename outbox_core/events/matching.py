@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.events.model import LogEntry, Poison
     from outbox_core.events.store import Cursor
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
 
 OBSERVATIONAL = "observational"

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from outbox_core.events.matching import MatchedEvents
     from outbox_core.events.model import LogEntry
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
 
 MAX_TYPES = 1_000
 """Types come from applications and their senders, so only this many are checked."""

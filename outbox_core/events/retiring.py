@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from outbox_core.events.model import Event
     from outbox_core.events.store import Declaration
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 _SILENT_GRACE = 2 * RECORD_INTERVAL

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.events.store import SubscriptionStore
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 _TIME_RESOLUTION_S = 0.001

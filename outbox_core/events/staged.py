@@ -32,11 +32,10 @@ from outbox_core.tasks.sql.rows import decode_row, describe_event, encode_event
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.job import Stores
     from outbox_core.events.model import Event, NewEvent
     from outbox_core.events.store import Allocation, StagedEvent, StagedEventStore
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantStore
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Stores, TenantStore
 
 _log = logging.getLogger("outbox.relay")
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from outbox_core.events.bots import Bot
     from outbox_core.events.store import SubscriptionStore
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.tasks.registry import Tasks
 

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.events.model import NewEvent, TenantEvent
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
 

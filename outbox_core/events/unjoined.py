@@ -8,7 +8,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.tasks.sending.joining import is_in_transaction
 
 if TYPE_CHECKING:
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
 
 
 def check_no_transaction(runtime: Runtime, method: str, advice: str = "", *, change: str = "") -> None:

@@ -12,10 +12,10 @@ from outbox_core.effects.pauses import PAUSE_COPY_AGE, Scope, holds
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.job import Job, Stores
+    from outbox_core.effects.job import Job
     from outbox_core.effects.model import Origin, StoredCall
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import TenantGroup
+    from outbox_core.store import Stores, TenantGroup
 
 
 def apply_subscriptions(

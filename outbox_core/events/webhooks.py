@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.endpoints import EndpointGoneError
     from outbox_core.effects.job import Job
     from outbox_core.events.bots import Bot
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
 _EARLIER_DELIVERY_WAIT = timedelta(seconds=10)

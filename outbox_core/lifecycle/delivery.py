@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.events.bots import BotTransaction
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.consumers import Consumer, Lease
     from outbox_core.lifecycle.events import StreamEntry
     from outbox_core.lifecycle.leases import ConsumerHeartbeat, KeptLease
     from outbox_core.lifecycle.observers import Observer
     from outbox_core.lifecycle.store import LifecycleStore, StreamPage
-    from outbox_core.runtime import Runtime
 
 
 CONTENDED = timedelta(seconds=1)

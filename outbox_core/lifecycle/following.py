@@ -21,8 +21,8 @@ from outbox_core.lifecycle.observers import Observation, Reconciliation, observi
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.store import LifecycleStore
-    from outbox_core.runtime import Runtime
 
     Watch = Callable[[Callable[[str | None], object]], Callable[[], None]]
 

@@ -17,9 +17,9 @@ from outbox_core.lifecycle.consumers import IDLE_SUFFIX
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.consumers import ConsumerSnapshot, Lease
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStore
-    from outbox_core.runtime import Runtime
 
 _log = logging.getLogger("outbox.lifecycle")
 

@@ -30,11 +30,11 @@ from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.consumers import Consumer, ConsumerSnapshot, DeliveryLetter
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.observers import Observer
     from outbox_core.lifecycle.store import LifecycleStore
-    from outbox_core.runtime import Runtime
 
 _log = logging.getLogger("outbox.lifecycle")
 

@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from datetime import timedelta
 
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.observers import Observer
     from outbox_core.lifecycle.store import LifecycleDatabase, LifecycleStore
-    from outbox_core.runtime import Runtime
 
 _MAX_POLLS = 1_000
 _log = logging.getLogger("outbox.lifecycle")

@@ -26,11 +26,11 @@ if TYPE_CHECKING:
     from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.store import EffectPage
     from outbox_core.events.subscriptions import Subscription
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
-    from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
     from outbox_core.telemetry.metrics import Activity, Overview, RelayBacklog
 

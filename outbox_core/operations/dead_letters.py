@@ -39,9 +39,9 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.dead_letters import DeadLetter, LetterGroup, LetterPosition
     from outbox_core.effects.operator_request import OperatorRequest
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.consumers import DeliveryLetter
     from outbox_core.lifecycle.store import LifecycleStore
-    from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
 

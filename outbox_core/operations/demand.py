@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.effects.workers import Worker
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import QueueDemand, Store
     from outbox_core.telemetry.metrics import Overview
     from outbox_core.telemetry.task_runs import RecentRuns

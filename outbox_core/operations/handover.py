@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from outbox_core.events.retiring import Handover
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
 _PAGE = 200

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from outbox_core.effects.stored import StoredEffect
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.overdue import OverdueEffects
     from outbox_core.telemetry.metrics import Overview

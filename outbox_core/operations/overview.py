@@ -19,7 +19,7 @@ from outbox_core.telemetry.metrics import CONSUMER_FIGURES, with_consumers
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.telemetry.metrics import MetricsStore, Overview
 

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.dead_letters import DeadLetter
     from outbox_core.effects.operator_request import OperatorRequest
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.store import LifecycleStore
-    from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
 
 _T = TypeVar("_T")

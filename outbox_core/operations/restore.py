@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
 _MAX_STALLS = 50

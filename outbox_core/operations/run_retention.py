@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.run_records import StoredRun
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 REVIEW_INTERVAL = timedelta(minutes=1)

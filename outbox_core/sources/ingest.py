@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from outbox_core.boards.model import Card, CardChange
     from outbox_core.common.transactions import Transaction
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.sources.deliveries import Delivery
     from outbox_core.store import TenantStore
 

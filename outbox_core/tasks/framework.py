@@ -13,7 +13,7 @@ from outbox_core.common.django_threads import mongo_sessions, own_blocks
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 

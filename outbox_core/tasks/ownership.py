@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from outbox_core.effects.model import Effect, StoredCall
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 NEED_THEIR_APP = frozenset(

@@ -1,28 +1,22 @@
-"""What the engine knows of the durable tasks of a process."""
+"""What the features know of the durable tasks of a process."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from outbox_core.runtime import EngineTask, EngineTasks
+
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import timedelta
 
-    from outbox_core.effects.flow import Flow
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.events.subscriptions import Route, Subscription
 
 
-class TaskHandler(Protocol):
+class TaskHandler(EngineTask, Protocol):
     """A durable task that this process can run. Only the implementation, `handler.Handler`, imports Celery."""
-
-    @property
-    def flow(self) -> Flow:
-        """The task's limits and ordering. Its queue and priority are chosen for each call."""
-
-    def name_and_queue(self, queue: str) -> tuple[str, str]:
-        """Return Celery's names for the task and for a stored queue."""
 
     def run(self, run: Any) -> Outcome:
         """Run a `ClaimedTask` and return its outcome."""
@@ -78,14 +72,11 @@ class TaskHandler(Protocol):
         """Build the call for a subscription. The errors of its routers and key functions propagate."""
 
 
-class Tasks(Protocol):
+class Tasks(EngineTasks, Protocol):
     """The durable tasks of this process."""
 
     def get(self, bot_id: str, /) -> TaskHandler | None:
         """Return the task with this bot id, or None."""
-
-    def keys(self) -> Collection[str]:
-        """Return the bot ids of the application's tasks."""
 
 
 def handlers_of(tasks: Tasks) -> dict[str, TaskHandler]:

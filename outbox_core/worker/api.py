@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from outbox_core.events.drain import DrainReport
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.store import LifecycleDatabase
-    from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.worker.slice import SliceReport
 

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.events.leaving import LeavingGate
+from outbox_core.events.versions import declared_by
+from outbox_core.tasks.registry import handlers_of
 from outbox_core.worker.dispatch.endpoints import Endpoints
 from outbox_core.worker.dispatch.staged import StagedRelay
 from outbox_core.worker.draining.direct import DirectLaunches
 from outbox_core.worker.draining.drainer import Drainer
 
 if TYPE_CHECKING:
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
+    from outbox_core.tasks.registry import Tasks
     from outbox_core.worker.dispatcher import Dispatcher
     from outbox_core.worker.pool import Pool
 
@@ -39,7 +43,7 @@ class Features:
         self.drainer = Drainer(
             store,
             finder.announcing,
-            dispatcher.inserting_runtime,
+            replace(runtime, hints=dispatcher.insert_hints),
             dispatcher.held,
             pool,
             dispatcher.peers,
@@ -51,3 +55,16 @@ class Features:
         )
         dispatcher.attach(self.drainer)
         self.loops = (self.relay.loop, self.drainer.watcher)
+
+
+def describe_tasks(tasks: Tasks, url_database: str) -> dict[str, Any]:
+    """Return the fields of a `WorkerReport` that the engine does not know."""
+    handlers = handlers_of(tasks)
+    return {
+        "declared": tuple(one.version for one in declared_by(tasks).values()),
+        "unique": tuple(name for name, handler in handlers.items() if handler.is_unique),
+        "keyed": tuple(name for name, handler in handlers.items() if handler.has_keys),
+        "parameters": {name: handler.parameters for name, handler in handlers.items() if handler.parameters},
+        "retentions": {name: handler.keep for name, handler in handlers.items()},
+        "url_database": url_database,
+    }

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.system import retry_transient
@@ -34,11 +33,11 @@ from outbox_core.worker.upkeep.postponed import PostponedWork
 
 if TYPE_CHECKING:
     from outbox_core.effects.extending import Companion
+    from outbox_core.effects.handles import EngineStore
     from outbox_core.effects.job import Job, Result
     from outbox_core.effects.model import DueEffect
     from outbox_core.effects.outcomes import Settlement
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.dispatch.watcher import Watcher
     from outbox_core.worker.loop import Loop
@@ -54,9 +53,9 @@ class Dispatcher:
 
     def __init__(
         self,
-        store: Store,
+        store: EngineStore,
         finder: WorkFinder,
-        runtime: Runtime,
+        runtime: EngineRuntime,
         pool: Pool,
         mailbox: Mailbox,
         *,
@@ -83,7 +82,8 @@ class Dispatcher:
             self.unblocker,
             watch=watch,
         )
-        self.inserting_runtime = replace(runtime, hints=InsertHints(runtime.hints, listener.note_stored))
+        self.insert_hints = InsertHints(runtime.hints, listener.note_stored)
+        """The hints for a feature that inserts effects in this process."""
         self.direct = DirectClaims(self.claimer, poller, finder.now, self.held, runtime, pool)
         self.held.writer.starting = self.direct.starting
         poller.on_polled += [listener.note_polled, listener.note_controls, self.unblocker.note_polled]

@@ -20,24 +20,23 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.effects.extending import Redirect
+    from outbox_core.effects.handles import EngineGroup, EngineTenants
     from outbox_core.effects.held import HeldJobs
-    from outbox_core.effects.job import Stores
     from outbox_core.effects.model import Claim, Effect
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantGroup
+    from outbox_core.runtime import EngineRuntime
 
     TenantPauses = Mapping[str, frozenset[Scope]]
 
 
 def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatcher has
-    stores: Stores,
-    runtime: Runtime,
+    stores: EngineTenants,
+    runtime: EngineRuntime,
     held: HeldJobs,
     claim: Claim,
     pauses: TenantPauses,
-    group: TenantGroup | None = None,
+    group: EngineGroup | None = None,
     known: Mapping[str, object] | None = None,
     *,
     redirects: Sequence[Redirect] = (),
@@ -73,7 +72,7 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
     return _join_batches(runtime, held, runnable)
 
 
-def _join_batches(runtime: Runtime, held: HeldJobs, jobs: Sequence[Job]) -> list[Job]:
+def _join_batches(runtime: EngineRuntime, held: HeldJobs, jobs: Sequence[Job]) -> list[Job]:
     """Join each tenant's jobs into a batch, and return the first job of each, which stands for its batch.
 
     A batch whose calls differ in their headers needs several calls of the function.
@@ -89,7 +88,7 @@ def _join_batches(runtime: Runtime, held: HeldJobs, jobs: Sequence[Job]) -> list
 
 
 def outcome_without_run(
-    runtime: Runtime, job: Job, pauses: frozenset[Scope], redirects: Sequence[Redirect]
+    runtime: EngineRuntime, job: Job, pauses: frozenset[Scope], redirects: Sequence[Redirect]
 ) -> Outcome | None:
     """Return the outcome of a job that this worker must not run, or None if it must."""
     runtime.kind(job.effect).set_policy(runtime, job)
@@ -102,7 +101,7 @@ def outcome_without_run(
     return outcome
 
 
-def new_job(runtime: Runtime, claim: Claim, effect: Effect) -> Job:
+def new_job(runtime: EngineRuntime, claim: Claim, effect: Effect) -> Job:
     """Return the job for one of a claim's effects."""
     return runtime.kind(effect).job_class(
         effect=effect,
@@ -115,7 +114,7 @@ def new_job(runtime: Runtime, claim: Claim, effect: Effect) -> Job:
     )
 
 
-def check_effect(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
+def check_effect(runtime: EngineRuntime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
     """Return the outcome of a job that must not run, or None if it must. Calls no user code and no store."""
     effect = job.effect
     if job.retries is not None and job.retries.exhausted(effect.attempts, runtime.limits):
@@ -125,7 +124,7 @@ def check_effect(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcom
     return runtime.kind(effect).check(runtime, job, pauses)
 
 
-def run_effect(stores: Stores, runtime: Runtime, job: Job) -> Result:
+def run_effect(stores: EngineTenants, runtime: EngineRuntime, job: Job) -> Result:
     """Run a job that has passed `check_effect`. Errors of user code become outcomes.
 
     After a crash, the effect is reclaimed and runs again with the same id.
@@ -144,7 +143,7 @@ def run_effect(stores: Stores, runtime: Runtime, job: Job) -> Result:
     return job.result
 
 
-def _record(runtime: Runtime, jobs: Sequence[Job], run: Callable[[], Sequence[Outcome | None]]) -> None:
+def _record(runtime: EngineRuntime, jobs: Sequence[Job], run: Callable[[], Sequence[Outcome | None]]) -> None:
     """Give jobs the outcomes that `run` returns, or the one that its error means."""
     outcomes: Sequence[Outcome | None] = [None] * len(jobs)
     try:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.common.system import Clock
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
 
 _TENANTS_PER_STEP = 100
 
@@ -23,7 +23,7 @@ _TENANTS_PER_STEP = 100
 class TenantQueue:
     """Distinct tenants in the order of their arrival. Thread-safe."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: EngineRuntime) -> None:
         self._tenants: dict[str, None] = {}
         self._lock = threading.Lock()
         self._spacing = Spacing(runtime)
@@ -121,7 +121,7 @@ class LeastGap:
 class Spacing(LeastGap):
     """Keeps a gap only from `threshold_per_s` items a second on, for a step that takes several commands."""
 
-    def __init__(self, runtime: Runtime, threshold_per_s: int = 120) -> None:
+    def __init__(self, runtime: EngineRuntime, threshold_per_s: int = 120) -> None:
         super().__init__(runtime.clock, timings.GROUP_GAP_S)
         self._entropy = runtime.entropy
         self._frequent = int(threshold_per_s * timings.GROUP_WINDOW_S)

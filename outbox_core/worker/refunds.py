@@ -15,15 +15,15 @@ from outbox_core.errors import TransientError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.effects.handles import EngineStore
     from outbox_core.effects.job import Job
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.runtime import EngineRuntime
 
 _PAGES = (20, 200, 200, 200, 200, 200)
 """The waiting calls that are read after one expired call, for as long as most of each page has expired too."""
 
 
-def refund(store: Store, runtime: Runtime, jobs: Sequence[Job]) -> None:
+def refund(store: EngineStore, runtime: EngineRuntime, jobs: Sequence[Job]) -> None:
     """Refund the permits of jobs that never began. A failure only delays other calls, and is not retried."""
     groups: dict[object, list[Job]] = {}
     for job in jobs:
@@ -52,7 +52,7 @@ def _has_expired(job: Job) -> bool:
     return job.effect.call is not None and drop_reason(job.effect, job.now()) is DropReason.EXPIRED
 
 
-def _exempt_expired(admission: Admission, runtime: Runtime, queue: str, tenant_id: str) -> None:
+def _exempt_expired(admission: Admission, runtime: EngineRuntime, queue: str, tenant_id: str) -> None:
     """Move expired calls out of the limit's queue, as a revocation does. Ordinary claims then drop them in batches."""
     limiters = admission.store.limiters
     effects = admission.store.tenant(tenant_id).effects

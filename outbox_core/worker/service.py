@@ -17,7 +17,7 @@ from outbox_core.operations.run_retention import REVIEW_INTERVAL, review_runs
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
-from outbox_core.worker.attaching import Features
+from outbox_core.worker.attaching import Features, describe_tasks
 from outbox_core.worker.dispatch.messages import PermitFreed
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.dispatcher import Dispatcher
@@ -99,7 +99,9 @@ class WorkerService:
         self.features = Features(
             self.dispatcher, store, finder, outbox.runtime, pool, watch=watch, drain_in_pool=drain_in_pool
         )
-        self.dispatcher.oversight.url_database = settings.url_database
+        self.dispatcher.oversight.describe_features = partial(
+            describe_tasks, outbox.runtime.tasks, settings.url_database
+        )
         self._loops += [*self.dispatcher.loops, *self.features.loops]
         self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
         self.dispatcher.poller.on_polled.append(self._note_overrides)

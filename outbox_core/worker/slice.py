@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.effects.admission import Admission
-    from outbox_core.effects.job import Job, Stores
+    from outbox_core.effects.handles import EngineTenant, EngineTenants
+    from outbox_core.effects.job import Job
     from outbox_core.effects.model import Claim
     from outbox_core.effects.pauses import Scope
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantStore
+    from outbox_core.runtime import EngineRuntime
 
 _log = logging.getLogger("outbox.slice")
 
@@ -42,17 +42,17 @@ class SliceReport:
 
 
 def run_slice(
-    store: TenantStore, runtime: Runtime, queue: str = "", admission: Admission | None = None
+    store: EngineTenant, runtime: EngineRuntime, queue: str = "", admission: Admission | None = None
 ) -> SliceReport | None:
     """Run a tenant's due effects for about SLICE_TIME. Returns None if the tenant is paused.
 
     Expired leases are reclaimed first (E28). Raises TransientError if the store is unavailable; claimed effects are
     then released or left to expire. A queue with a limit needs `admission`.
     """
-    pauses = store.subscriptions.pauses()
+    pauses = store.pauses()
     if holds_tenant(pauses):
         return None
-    stores: Stores = admission.store.tenant if admission else lambda _: store
+    stores: EngineTenants = admission.store.tenant if admission else lambda _: store
     held = HeldJobs(stores, runtime)
     if admission is not None:
         held.on_unused = partial(refund, admission.store, runtime)
@@ -76,7 +76,7 @@ def run_slice(
             if runtime.clock.monotonic() >= deadline:
                 break
             if report.more:
-                pauses = store.subscriptions.pauses()
+                pauses = store.pauses()
                 report.more = not holds_tenant(pauses)
             if report.more and admission is not None:  # An operator may have held the limit during that run.
                 admission.read_controls()
@@ -88,7 +88,7 @@ def run_slice(
 
 
 def _claim(
-    store: TenantStore, runtime: Runtime, queue: str, admission: Admission | None, *, crowded: bool
+    store: EngineTenant, runtime: EngineRuntime, queue: str, admission: Admission | None, *, crowded: bool
 ) -> Claim | None:
     limits = runtime.limits
     if admission is None:
@@ -107,7 +107,7 @@ def _claim(
 
 
 def _run_claim(
-    stores: Stores, runtime: Runtime, held: HeldJobs, claim: Claim, pauses: Mapping[str, frozenset[Scope]]
+    stores: EngineTenants, runtime: EngineRuntime, held: HeldJobs, claim: Claim, pauses: Mapping[str, frozenset[Scope]]
 ) -> None:
     if not claim.effects:
         return
@@ -119,7 +119,7 @@ def _run_claim(
         _patiently(runtime, held.flush)
 
 
-def _run_jobs(stores: Stores, runtime: Runtime, held: HeldJobs, jobs: Sequence[Job]) -> None:
+def _run_jobs(stores: EngineTenants, runtime: EngineRuntime, held: HeldJobs, jobs: Sequence[Job]) -> None:
     """Run the jobs in order, writing their outcomes after each SETTLE_INTERVAL (E50)."""
     interval_s = runtime.limits.settle_interval.total_seconds()
     written_at = runtime.clock.monotonic()
@@ -138,7 +138,7 @@ def _write_unlocked_outcomes(held: HeldJobs) -> None:
         held.write_outcomes()
 
 
-def _patiently(runtime: Runtime, write: Callable[[], None]) -> None:
+def _patiently(runtime: EngineRuntime, write: Callable[[], None]) -> None:
     """Retry for one lease. If the write were given up, its effects would each use an attempt."""
     deadline = runtime.clock.monotonic() + runtime.limits.effect_lease.total_seconds()
     retry_transient(runtime.clock, deadline, write, retry_denied=True)
@@ -147,7 +147,7 @@ def _patiently(runtime: Runtime, write: Callable[[], None]) -> None:
 class _Upkeep(Heartbeat):
     """While a job runs, renews its lease, releases the jobs that wait too long, and stores earlier outcomes."""
 
-    def __init__(self, held: HeldJobs, runtime: Runtime) -> None:
+    def __init__(self, held: HeldJobs, runtime: EngineRuntime) -> None:
         self._held = held
         self._clock = runtime.clock
         self._late_at = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()

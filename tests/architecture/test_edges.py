@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.effects.leases import LeaseStore
-from outbox_core.effects.pauses import PauseStore
+from outbox_core.effects.pause_store import PauseStore
 from outbox_core.events.following.store import EventFeed
 from outbox_core.store import Maintenance, ResultStore, Search, Store, TenantGroup
 from outbox_core.stores.mongo.announcing import Announcing

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from outbox_core.dev import EmbeddedMongo
     from outbox_core.events.bots import Run
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
 
 LIMIT = timedelta(milliseconds=300)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from pymongo.collection import Collection
 
     from outbox_core.events.append import Appended
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
     from tests.harness.on_mongo import MongoHarness
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.events.bots import Bot
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
 ACME, OTHER = "acme", "other"

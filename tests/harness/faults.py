@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.boards.model import BoardStore, CardStore
 from outbox_core.common.transactions import Transactions
 from outbox_core.effects.limits import LimiterStore
-from outbox_core.effects.pauses import PauseStore
+from outbox_core.effects.pause_store import PauseStore
 from outbox_core.effects.store import EffectStore, EffectWriter
 from outbox_core.errors import TransientError
 from outbox_core.events.data import EventData

@@ -17,10 +17,10 @@ from outbox_core.boards.api import Boards
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
 from outbox_core.effects.hints import NoHints
+from outbox_core.feature_runtime import LifecycleListeners, Runtime
 from outbox_core.lifecycle.consumers import Poll, Start
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import prune_lifecycle
-from outbox_core.runtime import LifecycleListeners, Runtime
 from outbox_core.stores.mongo.client import connect
 from outbox_core.stores.mongo.store import MongoStore
 from tests.harness.base import ACME

@@ -23,8 +23,8 @@ from tests.simulation.play import append, drain_whole, run_whole
 
 if TYPE_CHECKING:
     from outbox_core.events.bots import Run
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.audit.report import AuditReport
-    from outbox_core.runtime import Runtime
     from tests.harness.base import Harness
 
 

@@ -41,8 +41,8 @@ from tests.simulation.play import append, drain, drain_whole, run_whole
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.explain.model import SubscriptionMatch
-    from outbox_core.runtime import Runtime
     from tests.harness.base import Harness
 
 pytestmark = pytest.mark.promise("O02")

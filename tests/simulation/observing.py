@@ -14,7 +14,7 @@ from outbox_core.lifecycle.poll import observe_lifecycle
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from outbox_core.events.append import Appended
     from outbox_core.events.drain import DrainReport
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
     from tests.harness.base import Document, Harness
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
 
 TENANT = "acme"
 MONGO_ONLY = pytest.mark.parametrize("place", ["mongo"], indirect=True)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace import ReadableSpan
 
     from outbox_core.events.bots import Run
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 

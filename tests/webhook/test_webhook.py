@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from tests.harness.base import Document, Harness
 
 pytestmark = pytest.mark.quick

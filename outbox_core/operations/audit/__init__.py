@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.store import CreatedEffect
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
 
     RepairCallback = Callable[[Sequence[Finding], datetime], Mapping[str, Repair]]

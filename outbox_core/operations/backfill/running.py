@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import Declaration, EventRange
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
 AUDIT_BACKFILLED = "subscription:backfilled"

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workers import Worker
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 UNWRITTEN = f"results still wait for Redis; try again when the calls of {WRITE_RESULT} have succeeded, or cancel those"

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.erasing.postgres import PostgresAccess
-    from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
 _NEW_CHUNK = "a large argument of a merged or replaced call is too new to delete; workers delete it after a day"

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.controls import Controls, Override
     from outbox_core.effects.workers import Worker
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 _MAX_TENANTS = 100

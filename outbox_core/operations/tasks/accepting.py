@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 _PATIENCE_S = 10

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.tasks.sql.receipts import Receipts
 

@@ -58,10 +58,10 @@ if TYPE_CHECKING:
 
     from outbox_core.common.ids import Id
     from outbox_core.effects.stored import StoredEffect
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.searching import ArgumentSearch
-    from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.tasks.sql.receipts import Receipts
 

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.effects.stored import StoredEffect
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.searching import ArgumentSearch
-    from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
 

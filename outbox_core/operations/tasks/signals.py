@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.model import StoredTask
-    from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.wiring import Wiring
 

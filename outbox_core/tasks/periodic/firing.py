@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.effects.model import NewTask
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.tasks.periodic.stored import Definition, Record
 

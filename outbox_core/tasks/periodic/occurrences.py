@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.workers import WorkerStore
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule
     from outbox_core.tasks.periodic.timing import Timing
 

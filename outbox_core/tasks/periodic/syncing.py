@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule

@@ -32,13 +32,13 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.common.system import SoftLimit
-    from outbox_core.effects.job import Job, Stores
+    from outbox_core.effects.job import Job
     from outbox_core.effects.model import Claim, NewTask, StoredCall
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
     from outbox_core.effects.steps import FailedSteps
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantStore
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Stores, TenantStore
     from outbox_core.tasks.registry import TaskHandler
 
 UNKNOWN = "outbox.unknown"

@@ -13,8 +13,9 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.extending import Accepting
-    from outbox_core.effects.job import Finished, Stores
-    from outbox_core.runtime import Runtime
+    from outbox_core.effects.job import Finished
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Stores
 
 
 class Calls:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 _KEYS_PER_REVOKE = 10_000

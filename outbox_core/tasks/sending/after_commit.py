@@ -18,7 +18,7 @@ from outbox_core.tasks.sql.rows import SqlRow, describe_row
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 _log = logging.getLogger("outbox.relay")

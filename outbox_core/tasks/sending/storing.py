@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import CallersTransaction
     from outbox_core.effects.model import Enqueued, NewTask
     from outbox_core.effects.store import EffectWriter
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
 

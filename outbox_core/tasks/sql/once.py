@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.effects.model import Effect
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.api import TaskMethods
 
 

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transactions
     from outbox_core.effects.model import Enqueued
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.tasks.sql.rows import SqlCalls, TakenRows
 

@@ -12,7 +12,7 @@ from outbox_core.errors import TransientError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.sql.rows import SqlCalls
 
 _PAUSE_S = 5.0

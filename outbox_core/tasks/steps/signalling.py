@@ -42,7 +42,7 @@ from outbox_core.tasks.steps.outside import should_send
 if TYPE_CHECKING:
     from outbox_core.common.checks import Checks
     from outbox_core.effects.steps import Recipient
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.turns import NextTurn, QueueLimit
     from outbox_core.effects.work_kind import WorkKind
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.worker.dispatch.due import Turn
     from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.planner import Planner
@@ -29,7 +29,7 @@ class AdmittedClaims:
     """The part of `Claimer` that serves the stored queues with a limit or a batch."""
 
     def __init__(
-        self, runtime: Runtime, planner: Planner, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
+        self, runtime: EngineRuntime, planner: Planner, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
     ) -> None:
         self._runtime = runtime
         self._planner = planner

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 
 if TYPE_CHECKING:
-    from outbox_core.store import Store
+    from outbox_core.effects.handles import EngineStore
     from outbox_core.worker.dispatch.due import Turn
     from outbox_core.worker.dispatch.planner import NextClaim, Planner
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 class BackfillTurns:
     """A rank orders only the effects of one claim, so a live effect would otherwise wait for every tenant's turn."""
 
-    def __init__(self, store: Store, planner: Planner, default_queue: str) -> None:
+    def __init__(self, store: EngineStore, planner: Planner, default_queue: str) -> None:
         self._default_queue = default_queue
         self._store = store
         self._planner = planner

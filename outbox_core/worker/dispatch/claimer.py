@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.effects.extending import Gate
+    from outbox_core.effects.handles import EngineStore
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job
     from outbox_core.effects.work_kind import WorkKind
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.dispatch.messages import Claimed, Notice, RunEnded
     from outbox_core.worker.dispatch.peers import Peers
@@ -52,9 +52,9 @@ class Claimer:
 
     def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
         self,
-        store: Store,
+        store: EngineStore,
         finder: WorkFinder,
-        runtime: Runtime,
+        runtime: EngineRuntime,
         held: HeldJobs,
         pool: Pool,
         peers: Peers,

@@ -13,8 +13,8 @@ from outbox_core.worker.pacing import SearchGap
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.effects.handles import EngineStore
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.stores.mongo.polling import Polled, Waiting
 
 
@@ -24,7 +24,7 @@ class ClosedQueues:
     A poll searches them for their other tenants, unless they are closed to all.
     """
 
-    def __init__(self, store: Store, runtime: Runtime) -> None:
+    def __init__(self, store: EngineStore, runtime: EngineRuntime) -> None:
         self._runtime = runtime
         self._store = store
         self._searches = SearchGap(runtime.clock, timings.SEARCH_COST, runtime.limits.sweep_tick.total_seconds())

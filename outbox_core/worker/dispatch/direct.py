@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.work_kind import WorkKind
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.worker.dispatch.claimer import Claimer
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.pool import Pool
@@ -54,7 +54,7 @@ class DirectClaims:
         poller: Poller,
         now: Callable[[], datetime],
         held: HeldJobs,
-        runtime: Runtime,
+        runtime: EngineRuntime,
         pool: Pool,
     ) -> None:
         self._claimer = claimer

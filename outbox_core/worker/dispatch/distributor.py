@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.workers import Peer
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
 
 _UNDIVIDED = 8
 """Up to this many effects go to one worker, if it has that many processes, so that they share a claim."""
@@ -37,7 +37,7 @@ class Distributor:
 
     def __init__(
         self,
-        runtime: Runtime,
+        runtime: EngineRuntime,
         held: HeldJobs,
         peers: Peers,
         wakeups: Wakeups,
@@ -122,7 +122,7 @@ class Distributor:
     def is_known(self, inserted: Inserted) -> bool:
         """Return whether this worker has an effect's task or bot. During a deploy, only another one may have it."""
         name = inserted.bot_id
-        return not name or bool(self._runtime.tasks.get(name) or self._runtime.bots.get(name))
+        return not name or bool(self._runtime.handler(name))
 
     def _recipients(self, others: Sequence[Peer]) -> list[Peer]:
         """Return the workers in the order of their turns. Under a light load, most of a large number stay idle."""

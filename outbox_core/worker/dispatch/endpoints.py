@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.worker.pool import Pool
 
 _SLOW_S = 4.0

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.hints import Hints
     from outbox_core.effects.staged import StagedKey
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.stores.mongo.announcing import Announcing, Inserted
     from outbox_core.stores.mongo.polling import Polled, Waiting
     from outbox_core.worker.dispatch.claimer import Claimer
@@ -73,7 +73,7 @@ class QueueListener:
     def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
         self,
         announcing: Announcing,
-        runtime: Runtime,
+        runtime: EngineRuntime,
         held: HeldJobs,
         pool: Pool,
         peers: Peers,

@@ -30,11 +30,11 @@ from outbox_core.worker.pacing import Rate
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from outbox_core.effects.handles import EngineStore
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job
     from outbox_core.effects.model import Claim
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.pool import Pool
@@ -67,7 +67,7 @@ class Planner:
     """Knows what is due and what room there is. Other threads read only `has_due`, `has_backlog` and `wants_more`."""
 
     def __init__(
-        self, store: Store, runtime: Runtime, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
+        self, store: EngineStore, runtime: EngineRuntime, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
     ) -> None:
         self._store = store
         self._runtime = runtime

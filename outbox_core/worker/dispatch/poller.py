@@ -17,9 +17,9 @@ from outbox_core.worker.pacing import SearchGap
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
+    from outbox_core.effects.handles import EngineStore
     from outbox_core.effects.pauses import Scope
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.stores.mongo.polling import Polled, Polling, Waiting
     from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.standby import Standby
@@ -40,7 +40,7 @@ class Poller:
     """
 
     def __init__(
-        self, store: Store, polling: Polling, runtime: Runtime, pool: Pool, peers: Peers, standby: Standby
+        self, store: EngineStore, polling: Polling, runtime: EngineRuntime, pool: Pool, peers: Peers, standby: Standby
     ) -> None:
         self._store = store
         self._polling = polling

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job, Result
     from outbox_core.effects.outcomes import Settlement
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.worker.pool import Pool
 
 _RELAXED_INTERVALS = 4
@@ -38,7 +38,7 @@ class Settler:
     A second thread writes the outcomes that are large or have failed alone, so that they delay no others (E59).
     """
 
-    def __init__(self, held: HeldJobs, runtime: Runtime, pool: Pool) -> None:
+    def __init__(self, held: HeldJobs, runtime: EngineRuntime, pool: Pool) -> None:
         self._held = held
         self._runtime = runtime
         self._pool = pool

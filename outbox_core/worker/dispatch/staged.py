@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.effects.staged import StagedKey
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.pool import Pool

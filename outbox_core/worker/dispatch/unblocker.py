@@ -9,8 +9,8 @@ from outbox_core.worker.loop import IDLE, POLL_S, Loop
 from outbox_core.worker.pacing import TenantQueue
 
 if TYPE_CHECKING:
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.effects.handles import EngineStore
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.stores.mongo.polling import Polled
     from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.pool import Pool
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 class Unblocker:
     """Serves the tenants of the blocked effects that are announced to this worker, or that no worker has handled."""
 
-    def __init__(self, store: Store, runtime: Runtime, pool: Pool, peers: Peers) -> None:
+    def __init__(self, store: EngineStore, runtime: EngineRuntime, pool: Pool, peers: Peers) -> None:
         self._store = store
         self._runtime = runtime
         self._pool = pool

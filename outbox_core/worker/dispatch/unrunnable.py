@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.effects.handles import EngineStore
     from outbox_core.effects.model import Claim, Effect
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.stores.mongo.finding import WorkFinder
 
 _CALLS_PER_WRITE = 1_000
@@ -48,7 +48,7 @@ class _WorkersWithTask(NamedTuple):
 class UnrunnableTasks:
     """`skipped` are the calls that remain to be set aside. Only the thread that claims uses it."""
 
-    def __init__(self, store: Store, finder: WorkFinder, runtime: Runtime) -> None:
+    def __init__(self, store: EngineStore, finder: WorkFinder, runtime: EngineRuntime) -> None:
         self._store = store
         self._finder = finder
         self._runtime = runtime
@@ -140,7 +140,7 @@ class UnrunnableTasks:
     def _lacks_code(self, queue: str) -> bool:
         """A claim without a permit could take an effect for which another worker has just got one."""
         name = needed_code(queue)
-        if not name or self._runtime.tasks.get(name) or self._runtime.bots.get(name):
+        if not name or self._runtime.handler(name):
             return False
         return queue in self._unknown_queues or not (is_left_queue(queue) or endpoint_of(queue))
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import NewEffect
     from outbox_core.effects.store import EffectWriter
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, Undrained
     from outbox_core.worker.dispatch.direct import DirectInsert
     from outbox_core.worker.dispatcher import Dispatcher

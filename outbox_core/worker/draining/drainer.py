@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.workers import Peer
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.announcing import Announcing
     from outbox_core.stores.mongo.polling import Polled

@@ -16,7 +16,7 @@ from outbox_core.tasks.periodic.rewinding import rewinding
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 _log = logging.getLogger("outbox.repair")

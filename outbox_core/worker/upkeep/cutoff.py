@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job
     from outbox_core.effects.leases import LeaseStore
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.worker.pool import Pool
 
 _log = logging.getLogger("outbox.dispatcher")
@@ -31,7 +31,7 @@ class Cutoff:
     The worker records beforehand that it does so, because another worker reclaims the effect while it is still cut off.
     """
 
-    def __init__(self, leases: LeaseStore, runtime: Runtime, held: HeldJobs, pool: Pool) -> None:
+    def __init__(self, leases: LeaseStore, runtime: EngineRuntime, held: HeldJobs, pool: Pool) -> None:
         self._leases = leases
         self._runtime = runtime
         self._held = held

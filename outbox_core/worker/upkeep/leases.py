@@ -14,9 +14,9 @@ from outbox_core.worker.upkeep.recovery import Recovery
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from outbox_core.effects.handles import EngineStore
     from outbox_core.effects.held import HeldJobs
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.worker.pool import Pool
 
 
@@ -24,7 +24,7 @@ class Leases:
     """Each activity has its own thread, so that no other write can delay a renewal."""
 
     def __init__(
-        self, store: Store, runtime: Runtime, held: HeldJobs, pool: Pool, on_reclaimed: Callable[[], None]
+        self, store: EngineStore, runtime: EngineRuntime, held: HeldJobs, pool: Pool, on_reclaimed: Callable[[], None]
     ) -> None:
         self._held = held
         self._pool = pool

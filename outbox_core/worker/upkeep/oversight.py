@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.workers import RECORD_INTERVAL, SILENT_AFTER
 from outbox_core.errors import AccessDeniedError, OutboxError
-from outbox_core.events.versions import declared_by
-from outbox_core.tasks.registry import handlers_of
 from outbox_core.worker.loop import REST_S, Loop
 
 if TYPE_CHECKING:
@@ -19,7 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job
     from outbox_core.effects.workers import WorkerReport, WorkerStore
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.pool import Pool
@@ -43,12 +41,13 @@ class Oversight:
         self,
         workers: WorkerStore,
         finder: WorkFinder,
-        runtime: Runtime,
+        runtime: EngineRuntime,
         held: HeldJobs,
         pool: Pool,
         peers: Peers,
     ) -> None:
-        self.url_database = ""
+        self.describe_features: Callable[[], dict[str, Any]] = dict
+        """Returns the fields of the report that the features provide."""
         self.on_offered: Callable[[], object] = lambda: None
         """Called after a report from which other workers may learn that this one can run more."""
         self._workers = workers
@@ -124,19 +123,13 @@ class Oversight:
     def _describe_code(self) -> dict[str, Any]:
         """Return the fields of the report that do not come from the pool, and change only with its tasks."""
         runtime = self._runtime
-        handlers = handlers_of(runtime.tasks)
         return {
             "limits": runtime.declared_quotas(),
             "batches": runtime.declared_batches(),
-            "declared": tuple(one.version for one in declared_by(runtime.tasks).values()),
-            "unique": tuple(name for name, handler in handlers.items() if handler.is_unique),
-            "keyed": tuple(name for name, handler in handlers.items() if handler.has_keys),
-            "parameters": {name: handler.parameters for name, handler in handlers.items() if handler.parameters},
-            "retentions": {name: handler.keep for name, handler in handlers.items()},
-            "bots": tuple(sorted(runtime.bots.ids())),
+            "bots": tuple(sorted(runtime.bot_ids())),
             "app_name": runtime.service.name,
             "broker": runtime.service.broker,
-            "url_database": self.url_database,
+            **self.describe_features(),
         }
 
     def _record(self, report: WorkerReport) -> None:

@@ -10,7 +10,7 @@ from outbox_core.worker.loop import IDLE, Loop
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.runtime import EngineRuntime
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.pool import Pool
 
@@ -20,7 +20,7 @@ _CALLS_PER_WRITE = 1_000
 class PostponedWork:
     """Once a worker has reported its tasks, the others leave their calls to it. A search finds the earlier calls."""
 
-    def __init__(self, finder: WorkFinder, runtime: Runtime, pool: Pool, on_due: Callable[[], object]) -> None:
+    def __init__(self, finder: WorkFinder, runtime: EngineRuntime, pool: Pool, on_due: Callable[[], object]) -> None:
         self._finder = finder
         self._runtime = runtime
         self._pool = pool
@@ -40,7 +40,7 @@ class PostponedWork:
         wait_s = search_at - self._runtime.clock.monotonic()
         if wait_s > 0:
             return wait_s
-        names = [*self._runtime.tasks.keys(), *self._runtime.bots.ids()]
+        names = [*self._runtime.tasks.keys(), *self._runtime.bot_ids()]
         count = self._finder.resume_passed_over(self._pool.duties().queues, names, _CALLS_PER_WRITE)
         if count:
             self._on_due()

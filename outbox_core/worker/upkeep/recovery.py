@@ -16,12 +16,12 @@ from outbox_core.worker.loop import Loop
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from outbox_core.effects.handles import EngineStore
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job
     from outbox_core.effects.leases import Held, Lease
     from outbox_core.effects.store import EffectWriter
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.runtime import EngineRuntime
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -42,7 +42,9 @@ class Recovery:
     whole series in which to renew.
     """
 
-    def __init__(self, store: Store, runtime: Runtime, held: HeldJobs, on_reclaimed: Callable[[], None]) -> None:
+    def __init__(
+        self, store: EngineStore, runtime: EngineRuntime, held: HeldJobs, on_reclaimed: Callable[[], None]
+    ) -> None:
         self._store = store
         self._leases = store.maintenance.leases
         self._runtime = runtime

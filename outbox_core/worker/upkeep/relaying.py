@@ -6,6 +6,7 @@ import logging
 import time
 from collections import deque
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.stored_queues import TICKS_SUFFIX
@@ -37,7 +38,7 @@ class Relaying:
     def __init__(self, outbox: WorkerMethods, pool: Pool, dispatcher: Dispatcher) -> None:
         self._outbox = outbox
         self._pool = pool
-        self._relay = Relay(outbox.postgres.calls, outbox.store, dispatcher.inserting_runtime)
+        self._relay = Relay(outbox.postgres.calls, outbox.store, replace(outbox.runtime, hints=dispatcher.insert_hints))
         self._peers = dispatcher.peers
         self._poller = dispatcher.poller
         self._spacing = Spacing(outbox.runtime)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.effects.workers import Worker
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.polling import DueSchedule, Polled
     from outbox_core.tasks.periodic.firing import Entries

@@ -19,7 +19,7 @@ from outbox_core.telemetry.meters import Alarm
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
 _PAGE = 1_000

@@ -25,7 +25,7 @@ from tests.simulation.play import WORK
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
     from tests.harness.base import Document, Harness
     from tests.harness.faults import Fault

@@ -13,10 +13,10 @@ from tests.oracle import REBUILDING, Change, Rebuilt, Told, Watch
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.observers import Observation, Observer, Reconciliation
-    from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
     from tests.harness.base import Document
     from tests.harness.faults import FaultyStore

@@ -12,7 +12,7 @@ from tests.simulation.interleave.scheduler import Budget
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
     from tests.simulation.interleave.stage import Stage
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from outbox_core.events.bots import Run
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage

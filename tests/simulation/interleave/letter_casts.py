@@ -21,7 +21,7 @@ from tests.simulation.play import run_whole
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage

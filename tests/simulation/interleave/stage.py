@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.events.bots import Bot, Run
     from outbox_core.events.model import Event
-    from outbox_core.runtime import Runtime
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.stores.memory.clock import MemoryClock
     from tests.harness.base import Document

@@ -17,8 +17,8 @@ from outbox_core.tasks.states import TaskState
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.model import StoredTask
-    from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
 OPEN_STATES = (
