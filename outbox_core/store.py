@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.model import BoardStore, CardStore
     from outbox_core.common.transactions import Transaction, Transactions
+    from outbox_core.effects.administered import AdministeredEffects
     from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.outcomes import RunRecord
     from outbox_core.effects.pause_store import PauseStore
     from outbox_core.effects.pauses import Scope
     from outbox_core.effects.server_clock import FutureTimes
-    from outbox_core.effects.store import EffectStore
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.stored_values import StoredValue
     from outbox_core.effects.workflow_reads import WorkflowReads
@@ -69,7 +69,7 @@ class TenantStore:
     log: EventLog
     staged: StagedEventStore
     progress: DrainProgress
-    effects: EffectStore
+    effects: AdministeredEffects
     subscriptions: SubscriptionStore
     boards: BoardStore
     cards: CardStore

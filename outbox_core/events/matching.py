@@ -357,7 +357,7 @@ def _match(store: TenantStore, runtime: Runtime, event: Event, context: MatchCon
     if _needs_card(attributes) and attributes.subject not in context.existing_cards:
         return EventMatches(skip=CARD_GONE)
     # Start a span only if the event has a trace to continue.
-    with runtime.spans.drained(event) if event.trace else _UNTRACED as trace:
+    with runtime.spans.drained(event.tenant_id, event) if event.trace else _UNTRACED as trace:
         effects, skip = effects_for_event(
             event, context.index.candidates(attributes), context.bindings, trace, again=again
         )

@@ -18,7 +18,7 @@ from outbox_core.effects.ending import calls_after_outcome
 from outbox_core.effects.flow import DEFAULT_RETRIES
 from outbox_core.effects.job import Finished
 from outbox_core.effects.outcomes import settlement
-from outbox_core.effects.running import acting_for, assigned, current_transaction
+from outbox_core.effects.running import CheckedTransaction, acting_for, assigned, current_transaction
 from outbox_core.effects.settling import settle_with
 from outbox_core.errors import (
     ClaimLostError,
@@ -90,7 +90,7 @@ class _Appends:
             self.published |= as_appended({event.event_id: event.seq for event in numbered})
 
 
-class OutboxTransaction:
+class OutboxTransaction(CheckedTransaction):
     """The handle passed to a transaction body, for writing to the database and appending events.
 
     Appends are buffered, then numbered and inserted just before the commit, so that their sequence numbers hold up the

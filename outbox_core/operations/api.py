@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.effects.administered import EffectPage
     from outbox_core.effects.dead_letters import SettleReport
     from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.store import EffectPage
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.audit import AuditProgress

@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from datetime import timedelta
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from outbox_core.common.process import PerProcess, new_lock
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from outbox_core.effects.model import Effect
-    from outbox_core.events.model import Event, NewEvent
 
 
 _NOTHING: Mapping[str, str] = MappingProxyType({})
@@ -69,6 +68,18 @@ class LogThrottle:
             return True
 
 
+class Traced(Protocol):
+    """An event, as tracing sees it."""
+
+    @property
+    def event_id(self) -> str:
+        """Its id."""
+
+    @property
+    def trace(self) -> Mapping[str, str]:
+        """Its carrier, which may be empty."""
+
+
 class Spans:
     """Propagates trace context through events and effects, so that each event has its own trace.
 
@@ -77,7 +88,7 @@ class Spans:
     No call raises.
     """
 
-    def append(self, tenant_id: str, events: Sequence[NewEvent]) -> AbstractContextManager[Mapping[str, str]]:  # noqa: ARG002
+    def append(self, tenant_id: str, events: Sequence[Traced]) -> AbstractContextManager[Mapping[str, str]]:  # noqa: ARG002
         """Trace an append. The context manager yields the carrier for events that have none."""
         return _EMPTY_CARRIER
 
@@ -85,11 +96,11 @@ class Spans:
         """Trace a task call. The context manager yields the carrier for the task."""
         return _EMPTY_CARRIER
 
-    def drain(self, tenant_id: str, events: Sequence[Event]) -> AbstractContextManager[None]:  # noqa: ARG002
+    def drain(self, tenant_id: str, events: Sequence[Traced]) -> AbstractContextManager[None]:  # noqa: ARG002
         """Trace the matching of a batch."""
         return nullcontext()
 
-    def drained(self, event: Event) -> AbstractContextManager[Mapping[str, str]]:
+    def drained(self, tenant_id: str, event: Traced) -> AbstractContextManager[Mapping[str, str]]:  # noqa: ARG002
         """Trace the matching of one event that has a carrier, within `drain`. Yields the carrier for its effects."""
         return nullcontext(event.trace)
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext, TracerProvider
 
     from outbox_core.effects.model import Effect
-    from outbox_core.events.model import Event, NewEvent
+    from outbox_core.telemetry.context import Traced
 
 _T = TypeVar("_T")
 
@@ -77,7 +77,7 @@ class OtelSpans(Spans):
         self._provider = provider
 
     @contextmanager
-    def append(self, tenant_id: str, events: Sequence[NewEvent]) -> Iterator[Mapping[str, str]]:
+    def append(self, tenant_id: str, events: Sequence[Traced]) -> Iterator[Mapping[str, str]]:
         """Open a producer span, linked to the events that have their own trace context."""
         with self._batch_span("send", "append", SpanKind.PRODUCER, tenant_id, events) as span:
             yield _carrier_of(span)
@@ -90,19 +90,19 @@ class OtelSpans(Spans):
             yield _carrier_of(span)
 
     @contextmanager
-    def drain(self, tenant_id: str, events: Sequence[Event]) -> Iterator[None]:
+    def drain(self, tenant_id: str, events: Sequence[Traced]) -> Iterator[None]:
         """Open a consumer span, linked to each event's context."""
         with self._batch_span("receive", "drain", SpanKind.CONSUMER, tenant_id, events):
             yield
 
     @contextmanager
-    def drained(self, event: Event) -> Iterator[Mapping[str, str]]:
+    def drained(self, tenant_id: str, event: Traced) -> Iterator[Mapping[str, str]]:
         """Open a span in the event's trace, linked to the batch's span."""
         parent = _context_of(event.trace)
         if parent is None:
             yield event.trace
             return
-        attributes = _attributes("receive", "match", event.tenant_id, 1, event.event_id)
+        attributes = _attributes("receive", "match", tenant_id, 1, event.event_id)
         links = _current_link()
         with self._span("outbox match", SpanKind.INTERNAL, attributes, parent=parent, links=links) as span:
             # Fall back to the event's context if no span was created.
@@ -124,7 +124,7 @@ class OtelSpans(Spans):
             yield
 
     def _batch_span(
-        self, operation: str, name: str, kind: SpanKind, tenant_id: str, events: Sequence[NewEvent | Event]
+        self, operation: str, name: str, kind: SpanKind, tenant_id: str, events: Sequence[Traced]
     ) -> AbstractContextManager[Span | None]:
         attributes = _attributes(operation, name, tenant_id, len(events), events[0].event_id if events else "")
         return self._span(f"outbox {name}", kind, attributes, links=_links(event.trace for event in events))

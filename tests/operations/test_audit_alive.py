@@ -29,7 +29,7 @@ from tests.simulation.play import append, drain, drain_whole, run_whole
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.store import CreatedEffect
+    from outbox_core.effects.administered import CreatedEffect
     from outbox_core.operations.audit.report import AuditReport
     from tests.harness.base import Harness
 

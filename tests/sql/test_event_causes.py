@@ -79,6 +79,6 @@ def test_a_chain_over_100_deep_raises_an_alarm_and_continues(length, alarms):
 def test_a_traced_drain_keeps_the_cause():
     first, second = _chain(2).events()
     second.trace.update(first.trace)
-    with OtelSpans(TracerProvider).drained(second) as carrier:
+    with OtelSpans(TracerProvider).drained(second.tenant_id, second) as carrier:
         assert carrier["traceparent"] != first.trace["traceparent"]
         assert read_cause(carrier) == Cause("test", "1", "loop", 1)

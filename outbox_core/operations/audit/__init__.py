@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.effects.administered import CreatedEffect
     from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.store import CreatedEffect
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.store import CreatedEffect
+    from outbox_core.effects.administered import CreatedEffect
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
     from outbox_core.store import TenantStore

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from pydantic import Field
 
 from outbox_core.common.ids import TASKS, split_key, task_key
-from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import stored_members
 from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
@@ -17,7 +16,6 @@ from outbox_core.effects.named import NAMED
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.repeats import LaunchName
 from outbox_core.effects.states import State
-from outbox_core.effects.store import CreatedEffect
 from outbox_core.effects.stored_queues import unlimited_queue
 from outbox_core.stores.codec.base import (
     StoredAttributes,
@@ -25,7 +23,6 @@ from outbox_core.stores.codec.base import (
     StoredOrigin,
     Text,
     chunk_fields,
-    document_id,
 )
 from outbox_core.stores.codec.named import lacks_keys, named_fields
 from outbox_core.stores.codec.steps import decode_workflow
@@ -35,7 +32,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from outbox_core.effects.model import NewEffect, NewTask
-    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.effects.stored import StoredEffect
 
 EFFECTS = "trigger_effects"
@@ -138,23 +134,6 @@ def decode_as_claimed(effect: StoredEffect) -> Effect:
     return decode_effect({**effect.document, "claims": max(effect.claims, 1)})
 
 
-def decode_created(document: Mapping[str, Any]) -> CreatedEffect:
-    """Decode what an audit compares, from a document that may be malformed."""
-    try:
-        attributes = StoredAttributes.model_validate(document["attributes"]).to_domain()
-    except (KeyError, ValueError):
-        attributes = None
-    seq = document.get("seq")
-    return CreatedEffect(
-        effect_id=document_id(document),
-        seq=seq if isinstance(seq, int) and not isinstance(seq, bool) else None,
-        event_id=stored_text(document, "event_id"),
-        kind=stored_text(document, "kind"),
-        sub_id=stored_text(document, "sub_id"),
-        attributes=attributes,
-    )
-
-
 def effect_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
     """Build the document for a new effect of an event."""
     state = effect.birth.target
@@ -194,12 +173,6 @@ def claimed_fields(document: Mapping[str, Any], holder: Holder, now: datetime) -
     """Return the fields with which a new effect is stored as claimed."""
     claim = {"claim_id": holder.claim_id, "claimed_by": holder.worker, "claimed_at": now, "not_before": holder.until}
     return {**claim, "state": State.CLAIMED.value, "claims": document["claims"] + 1, "due_at": now}
-
-
-def restored_document(effect: NewEffect, now: datetime, request: OperatorRequest) -> dict[str, Any]:
-    """Build the document for an effect that an operator recreates."""
-    entry = {"edge": effect.birth.name, "at": now, "by": request.by, "why": request.why, "operation": request.operation}
-    return {**effect_document(effect, now), "history": [entry]}
 
 
 def task_document(task: NewTask, now: datetime, revocations: Mapping[str, datetime], position: int) -> dict[str, Any]:

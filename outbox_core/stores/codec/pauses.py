@@ -6,7 +6,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import TASKS, is_id, join_key, split_key
+from outbox_core.common.ids import split_key
 from outbox_core.effects.pauses import NOT_RECORDED, LiftedPause, Pause, PauseKind, Scope
 from outbox_core.errors import InvalidInputError
 from outbox_core.stores.codec.base import StoredDocument, Text
@@ -14,7 +14,6 @@ from outbox_core.stores.codec.base import StoredDocument, Text
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from outbox_core.effects.operator_request import OperatorRequest
 
 PAUSES = "pauses"
 
@@ -43,19 +42,6 @@ class PauseDocument(StoredDocument):
     until: datetime | None = None
     lifted_at: datetime | None = None
     over: bool = False
-
-
-def pause_document(scope: Scope, request: OperatorRequest) -> dict[str, str]:
-    """Return the stored form of a pause, without its time."""
-    return {
-        "_id": scope.key,
-        "kind": scope.kind.value,
-        "tenant_id": scope.tenant_id,
-        "name": scope.name,
-        "by": request.by,
-        "why": request.why,
-        "operation": request.operation,
-    }
 
 
 def active_pauses(documents: Iterable[Mapping[str, Any]], consumers: Iterable[Mapping[str, Any]]) -> list[Pause]:
@@ -114,13 +100,3 @@ def scopes_of(documents: Iterable[Mapping[str, Any]]) -> list[Scope]:
 def scopes_for_tenant(scopes: Iterable[Scope], tenant_id: str) -> frozenset[Scope]:
     """Return the scopes of a tenant, its subscriptions and its bots, and of bots for all tenants."""
     return frozenset(scope for scope in scopes if scope.kind is not PauseKind.CONSUMER and scope.applies_to(tenant_id))
-
-
-def subscription_keys(effects: Iterable[Mapping[str, Any]]) -> dict[str, tuple[str, str]]:
-    """Return the effects' (tenant, subscription id) pairs by subscription key. Skip invalid ids."""
-    pairs: list[tuple[Any, Any]] = [(effect.get("tenant_id"), effect.get("sub_id")) for effect in effects]
-    return {
-        join_key(tenant_id, sub_id): (tenant_id, sub_id)
-        for tenant_id, sub_id in pairs
-        if is_id(tenant_id) and (is_id(sub_id) or sub_id == TASKS)
-    }

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.store import Cursor, JournalEntry
     from outbox_core.store import IdsByTenant
-    from outbox_core.stores.mongo.pauses import MongoPauses
+    from outbox_core.stores.mongo.pause_changes import MongoPauses
 
 _SUBSCRIPTION = "subscription"
 _BATCH = 10_000

@@ -18,6 +18,7 @@ from pymongo.errors import OperationFailure
 from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.errors import REFUSALS, translated
+from outbox_core.stores.mongo.transactions import MongoTransactions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
     from pymongo.database import Database
 
-    from outbox_core.common.transactions import Transaction
+    from outbox_core.common.transactions import RelaySession, Transaction
 
 _RECORD = {"_id": "relay_sessions"}
 _RECORD_EVERY_S = 60.0
@@ -36,6 +37,13 @@ _KEPT_MS = 300_000
 _SESSIONS = {"$cond": [{"$isArray": "$sessions"}, "$sessions", []]}
 
 _log = logging.getLogger("outbox.relay")
+
+
+class TransactionsWithRelays(MongoTransactions):
+    """Implements `Transactions`."""
+
+    def relay_session(self) -> RelaySession:
+        return MongoRelaySession(self._database, self._begin_in)
 
 
 class MongoRelaySession:

@@ -11,7 +11,7 @@ from outbox_core.store import TenantStore
 from outbox_core.stores.mongo.audit import MongoAuditLog
 from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
 from outbox_core.stores.mongo.declarations import MongoDeclarations
-from outbox_core.stores.mongo.effects.store import MongoEffectStore
+from outbox_core.stores.mongo.effects.administered import MongoAdministeredEffects
 from outbox_core.stores.mongo.event_data import MongoEventData
 from outbox_core.stores.mongo.event_feed import MongoEventFeed
 from outbox_core.stores.mongo.event_search import MongoEventSearch
@@ -23,7 +23,8 @@ from outbox_core.stores.mongo.lifecycle.stream import MongoLifecycleStream
 from outbox_core.stores.mongo.limiters import MongoLimiters
 from outbox_core.stores.mongo.maintenance import MongoMaintenance
 from outbox_core.stores.mongo.metrics import MongoMetricsStore
-from outbox_core.stores.mongo.pauses import MongoPauses
+from outbox_core.stores.mongo.pause_changes import MongoPauses
+from outbox_core.stores.mongo.relay_session import TransactionsWithRelays
 from outbox_core.stores.mongo.results import MongoResults
 from outbox_core.stores.mongo.schedules import MongoSchedules
 from outbox_core.stores.mongo.search import MongoSearch
@@ -33,7 +34,6 @@ from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, Subscript
 from outbox_core.stores.mongo.task_data.store import MongoTenantTasks
 from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
 from outbox_core.stores.mongo.tenant_data import MongoTenantData
-from outbox_core.stores.mongo.transactions import MongoTransactions
 from outbox_core.stores.mongo.workers import MongoWorkers
 from outbox_core.stores.mongo.workflows import MongoWorkflows
 from outbox_core.stores.mongo.write_probe import MongoWriteProbe
@@ -67,7 +67,7 @@ class MongoStore:
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
-        self._transactions = MongoTransactions(database, limits, callers or CallersSessions(database, clock))
+        self._transactions = TransactionsWithRelays(database, limits, callers or CallersSessions(database, clock))
         self._history = SubscriptionHistory(database, clock)
         self.workers = MongoWorkers(database, clock)
         self.parameters = KnownParameters(self.workers, clock)
@@ -98,8 +98,8 @@ class MongoStore:
             log=MongoEventLog(database, tenant_id),
             staged=MongoStagedEvents(database, [tenant_id], self._entropy),
             progress=MongoDrainProgress(database, tenant_id),
-            effects=MongoEffectStore(
-                database, tenant_id, self._limits, self._clock, self._entropy, parameters=self.parameters
+            effects=MongoAdministeredEffects(
+                database, tenant_id, self._limits, self._clock, self._entropy, self.parameters
             ),
             subscriptions=MongoSubscriptions(database, tenant_id, self._history, self.pauses),
             boards=MongoBoards(database, tenant_id),

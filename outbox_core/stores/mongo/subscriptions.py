@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.model import Horizon
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.stores.mongo.pauses import MongoPauses
+    from outbox_core.stores.mongo.pause_changes import MongoPauses
 
 _READ_AT_ONCE = 2_000
 _MAX_CACHED_SUBSCRIPTIONS = 4_096

@@ -33,7 +33,6 @@ from outbox_core.stores.mongo.errors import (
     translated,
 )
 from outbox_core.stores.mongo.internals import TransactionEnd, is_starting
-from outbox_core.stores.mongo.relay_session import MongoRelaySession
 from outbox_core.stores.mongo.sessions import transaction_options, unwrapped
 
 if TYPE_CHECKING:
@@ -45,7 +44,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.common.transactions import RelaySession, Transaction
+    from outbox_core.common.transactions import Transaction
     from outbox_core.stores.mongo.sessions import CallersSessions
 
 _T = TypeVar("_T")
@@ -128,9 +127,6 @@ class MongoTransactions:
             session = self._database.client.start_session()
         with session, self._begin_in(session) as transaction:
             yield transaction
-
-    def relay_session(self) -> RelaySession:
-        return MongoRelaySession(self._database, self._begin_in)
 
     @contextmanager
     def _begin_in(self, session: ClientSession) -> Iterator[Transaction]:

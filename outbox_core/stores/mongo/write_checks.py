@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.check_catalogue import Check
 from outbox_core.effects.batch_writes import note_batch_write
 from outbox_core.effects.replaying import refuse_replayed_write
-from outbox_core.effects.running import current_transaction
-from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.effects.running import CheckedTransaction, current_transaction
 from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 _CHANGES_OF_DATA = frozenset({"insert", "update", "delete", "findAndModify", "bulkWrite"})
+_STORES = ("outbox_core.stores.", "outbox_core.engine.store.")
 _HOOKS = frozenset({__name__, "outbox_core.stores.mongo.internals"})
 
 
@@ -25,7 +25,7 @@ def checked_write(client: object, session: object, operation: str, write: Callab
         return write()
     refuse_replayed_write()
     transaction = current_transaction.get()
-    if not isinstance(transaction, OutboxTransaction):
+    if not isinstance(transaction, CheckedTransaction):
         return write()
     own_session = transaction.session
     if own_session is None or own_session.client is not client:
@@ -47,7 +47,7 @@ def _is_called_by_store() -> bool:
     while frame is not None:
         module = frame.f_globals.get("__name__", "")
         if module.startswith("outbox_core.") and module not in _HOOKS:
-            return bool(module.startswith("outbox_core.stores."))
+            return bool(module.startswith(_STORES) or module.endswith("_mongo"))
         frame = frame.f_back
     return False
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.common.ids import join_key
+from outbox_core.effects.administered import CreatedEffect
 from outbox_core.effects.dead_letters import REPAIRED
 from outbox_core.effects.operator_request import OperatorRequest
-from outbox_core.effects.store import CreatedEffect
 from outbox_core.errors import ContentionError
 from outbox_core.events.model import Event, Horizon, Tombstone, Undecodable
 from outbox_core.events.store import JOURNAL_ITEMS, JournalEntry

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.store import TenantStore
-    from outbox_core.stores.mongo.pauses import MongoPauses
+    from outbox_core.stores.mongo.pause_changes import MongoPauses
     from tests.harness.on_mongo import MongoHarness
 
 pytestmark = pytest.mark.promise("O09")

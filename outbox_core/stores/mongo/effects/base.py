@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import require_own, task_key
+from outbox_core.common.pages import pages_of
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
@@ -31,9 +32,11 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import TransitionValues
     from outbox_core.effects.states import Edge
-    from outbox_core.tasks.parameters import KnownParameters
 
 _T = TypeVar("_T")
+
+READ_BATCH = {EFFECTS: 1_000, RUNS: 200}
+"""Documents per command. A run record may hold a result of 64 KiB."""
 
 
 class EffectCollections:
@@ -47,14 +50,11 @@ class EffectCollections:
         clock: Clock,
         entropy: Entropy,
         others: Sequence[str] = (),
-        *,
-        parameters: KnownParameters | None = None,
     ) -> None:
         """The methods of `EffectWriter` also cover the tenants in `others`."""
         self._tenant = tenant_id
         self._others = others
         self._tenants: str | dict[str, Any] = {"$in": [tenant_id, *others]} if others else tenant_id
-        self._parameters = parameters
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
@@ -131,9 +131,23 @@ class EffectCollections:
             with translated():
                 self._in(transaction, collection).bulk_write(writes, session=session_of(transaction))
 
-    def _with_parameters(self, document: Mapping[str, Any]) -> StoredEffect:
-        effect = StoredEffect(document)
-        return self._parameters.in_effect(effect) if self._parameters else effect
+    def stored(self, effect_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, StoredEffect]:
+        if transaction is None:
+            documents = list(self._by_ids(EFFECTS, effect_ids).values())
+        else:
+            query = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenant}
+            documents = list(self._read(query, None, transaction))
+        return {document["_id"]: self._as_stored(document) for document in documents}
+
+    def _as_stored(self, document: Mapping[str, Any]) -> StoredEffect:
+        return StoredEffect(document)
+
+    def _by_ids(self, collection: str, effect_ids: Iterable[str]) -> dict[str, Mapping[str, Any]]:
+        found: list[Mapping[str, Any]] = []
+        for ids in pages_of(list(effect_ids), READ_BATCH[collection]):
+            query = {"_id": {"$in": ids}, "tenant_id": self._tenant}
+            found += self._find(collection, query, hint=BY_ID, batch_size=len(ids) + 1)
+        return {document["_id"]: document for document in found}
 
     def _require_own(self, task: NewTask) -> None:
         if task.tenant_id not in self._others:

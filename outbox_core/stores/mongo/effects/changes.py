@@ -20,14 +20,20 @@ from outbox_core.effects.dead_letters import (
     repaired_detail,
 )
 from outbox_core.effects.matches import call_id_of
-from outbox_core.effects.model import DEAD_EVENT, LAUNCH, TASK
+from outbox_core.effects.model import (
+    DEAD_EVENT,
+    LAUNCH,
+    TASK,
+)
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import FailedSteps
 from outbox_core.errors import ContentionError
 from outbox_core.stores.codec.audit import audit_document
-from outbox_core.stores.codec.base import document_id
-from outbox_core.stores.codec.effects import EFFECTS, restored_document
+from outbox_core.stores.codec.base import (
+    document_id,
+)
+from outbox_core.stores.codec.effects import EFFECTS, effect_document
 from outbox_core.stores.codec.paths import WITH_OPEN_WAIT
 from outbox_core.stores.codec.steps import CONTINUED
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
@@ -241,3 +247,9 @@ def _settled_detail(effect: Mapping[str, Any]) -> dict[str, str | int]:
         **{name: value for name, value in counts.items() if isinstance(value, int) and not isinstance(value, bool)},
         **{name: value[:MAX_DETAIL_CHARS] for name, value in strings.items() if isinstance(value, str) and value},
     }
+
+
+def restored_document(effect: NewEffect, now: datetime, request: OperatorRequest) -> dict[str, Any]:
+    """Build the document for an effect that an operator recreates."""
+    entry = {"edge": effect.birth.name, "at": now, "by": request.by, "why": request.why, "operation": request.operation}
+    return {**effect_document(effect, now), "history": [entry]}

@@ -6,33 +6,33 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, join_key
 from outbox_core.common.pages import pages_of
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.administered import MAX_SCANNED, CreatedEffect, EffectPage
 from outbox_core.effects.order import EffectPosition, in_ms, parse_position, position_text
 from outbox_core.effects.repeats import launch_id_range
 from outbox_core.effects.states import State
-from outbox_core.effects.store import MAX_SCANNED, EffectPage
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.store import FINISHED_AT
-from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
+from outbox_core.stores.codec.base import (
+    StoredAttributes,
+    document_id,
+    prefix_range,
+)
+from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.tasks import of_subscription
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.stores.mongo.documents import whole_number
-from outbox_core.stores.mongo.effects.base import EffectCollections
+from outbox_core.stores.mongo.effects.base import READ_BATCH, EffectCollections
 from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.store import CreatedEffect
 
 _INDEXED_BY_SUBSCRIPTION = (State.PAUSED, State.FAILED)
 _IDENTITY_FIELDS = ["seq", "event_id", "kind", "sub_id"]
 _EVENT_BATCH = 100
 _AUDIT_BATCH = 5_000
-
-_BATCH = {EFFECTS: 1_000, RUNS: 200}
-"""Documents per command. A run record may hold a result of 64 KiB."""
 
 
 class Listing(EffectCollections):
@@ -66,14 +66,6 @@ class Listing(EffectCollections):
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         return self._by_ids(EFFECTS, effect_ids)
 
-    def stored(self, effect_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, StoredEffect]:
-        if transaction is None:
-            documents = list(self.rows(effect_ids).values())
-        else:
-            query = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenant}
-            documents = list(self._read(query, None, transaction))
-        return {document["_id"]: self._with_parameters(document) for document in documents}
-
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         return self._by_ids(RUNS, effect_ids)
 
@@ -102,18 +94,11 @@ class Listing(EffectCollections):
             return {"_id": {"$gte": first, "$lt": end}}
         return prefix_range(join_key(self._tenant, event_id, ""))
 
-    def _by_ids(self, collection: str, effect_ids: Iterable[str]) -> dict[str, Mapping[str, Any]]:
-        found: list[Mapping[str, Any]] = []
-        for ids in pages_of(list(effect_ids), _BATCH[collection]):
-            query = {"_id": {"$in": ids}, "tenant_id": self._tenant}
-            found += self._find(collection, query, hint=BY_ID, batch_size=len(ids) + 1)
-        return {document["_id"]: document for document in found}
-
     def _by_events(self, collection: str, event_ids: Iterable[str], sub_id: str = "") -> dict[str, Mapping[str, Any]]:
         found: list[Mapping[str, Any]] = []
         for ids in pages_of(list(event_ids), _EVENT_BATCH):
             query = {"$or": [self._event_range(event_id, sub_id) for event_id in ids], "tenant_id": self._tenant}
-            found += self._find(collection, query, hint=BY_ID, batch_size=_BATCH[collection])
+            found += self._find(collection, query, hint=BY_ID, batch_size=READ_BATCH[collection])
         return {document["_id"]: document for document in found}
 
     def page(self, state: str, *, sub_id: str | None = None, after: str = "", limit: int = 100) -> EffectPage:
@@ -181,3 +166,20 @@ def _next_after(state: State, scanned: Sequence[Mapping[str, Any]], cursor: Effe
     if cursor is not None and (cursor.number, cursor.sub_id) == (time_ms, sub_id):
         skip += cursor.skip
     return position_text(EffectPosition(state.value, time_ms, skip, sub_id))
+
+
+def decode_created(document: Mapping[str, Any]) -> CreatedEffect:
+    """Decode what an audit compares, from a document that may be malformed."""
+    try:
+        attributes = StoredAttributes.model_validate(document["attributes"]).to_domain()
+    except (KeyError, ValueError):
+        attributes = None
+    seq = document.get("seq")
+    return CreatedEffect(
+        effect_id=document_id(document),
+        seq=seq if isinstance(seq, int) and not isinstance(seq, bool) else None,
+        event_id=stored_text(document, "event_id"),
+        kind=stored_text(document, "kind"),
+        sub_id=stored_text(document, "sub_id"),
+        attributes=attributes,
+    )

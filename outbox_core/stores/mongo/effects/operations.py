@@ -22,7 +22,7 @@ from outbox_core.stores.mongo.limiters import MongoLimiters
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from datetime import datetime, timedelta
+    from datetime import datetime
 
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition
     from outbox_core.effects.limits import Limiter
@@ -38,7 +38,7 @@ class Operations(EffectCollections):
             run = raw(self._runs).find_one(query)
         if effect is None:
             raise EffectNotFoundError(f"tenant {self._tenant} has no effect {effect_id[:200]!r}")
-        return {**self._with_parameters(readable(effect)).document, "run": None if run is None else readable(run)}
+        return {**self._as_stored(readable(effect)).document, "run": None if run is None else readable(run)}
 
     def next_due(self) -> datetime | None:
         times = []
@@ -96,12 +96,6 @@ class Operations(EffectCollections):
         for_this_tenant = limiters.read(join_key(self._tenant, bot_id))
         limiting = [one for one in (for_all_tenants, for_this_tenant) if one.limits]
         return max(limiting, key=lambda one: one.granted_at, default=None)
-
-    def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
-        MongoLimiters(self._database).hold(key, length, by)
-
-    def remaining_hold(self, key: str) -> timedelta:
-        return MongoLimiters(self._database).remaining_hold(key)
 
     def _dead_filter(self, filters: DeadFilter) -> dict[str, Any] | None:
         """Build the filter for dead letters, without its time range. Return None if no effect can match."""

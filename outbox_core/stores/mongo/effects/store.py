@@ -22,13 +22,10 @@ from outbox_core.stores.codec.effects import (
 )
 from outbox_core.stores.codec.steps import WORKFLOW_FIELDS
 from outbox_core.stores.mongo.client import estimated_now, is_stand_in
-from outbox_core.stores.mongo.effects.changes import Changes
 from outbox_core.stores.mongo.effects.chords import Chords
 from outbox_core.stores.mongo.effects.claiming import Claiming
 from outbox_core.stores.mongo.effects.combined import CombinedWrites
-from outbox_core.stores.mongo.effects.listing import Listing
 from outbox_core.stores.mongo.effects.named import NamedCalls
-from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering
 from outbox_core.stores.mongo.effects.pausing import Pausing
 from outbox_core.stores.mongo.effects.reclaiming import Reclaiming
@@ -38,11 +35,12 @@ from outbox_core.stores.mongo.effects.steps import StepWrites
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all, insert_in_order, insert_missing
+from outbox_core.stores.mongo.limiters import MongoLimiters
 from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from datetime import datetime
+    from datetime import datetime, timedelta
 
     from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
@@ -62,9 +60,6 @@ class MongoEffectStore(
     StagedCalls,
     StepWrites,
     Chords,
-    Listing,
-    Changes,
-    Operations,
 ):
     """An `EffectStore` for one tenant, or an `EffectWriter` for several."""
 
@@ -158,6 +153,12 @@ class MongoEffectStore(
 
     def estimated_now(self) -> datetime:
         return self._now()
+
+    def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
+        MongoLimiters(self._database).hold(key, length, by)
+
+    def remaining_hold(self, key: str) -> timedelta:
+        return MongoLimiters(self._database).remaining_hold(key)
 
     def check(self, effect: NewEffect) -> None:
         require_own(self._tenant, effect.tenant_id, "an effect")

@@ -29,7 +29,7 @@ from outbox_core.stores.mongo.joins import aggregate_given
 from outbox_core.stores.mongo.lifecycle.documents import POLLABLE, decode_consumer, lease_expired, written_at
 from outbox_core.stores.mongo.lifecycle.stream import head_of, read_head
 from outbox_core.stores.mongo.lifecycle.updates import DUE_NOW, OPEN_STATES, setting
-from outbox_core.stores.mongo.pauses import write_pause, write_resumption
+from outbox_core.stores.mongo.pause_changes import write_pause, write_resumption
 from outbox_core.stores.mongo.transactions import session_of, transacted
 
 if TYPE_CHECKING:
