@@ -19,7 +19,7 @@ from benchmarks.measuring import MongoObserver
 from outbox_core import Outbox
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Supervisor
 from outbox_core.dev import celery_programs as programs
-from outbox_core.effects.states import LIVE, State
+from outbox_core.engine.model.states import LIVE, State
 from outbox_core.handlers import load_bots
 from outbox_core.settings import load_settings
 from outbox_core.stores.mongo.client import connect

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.everyday_app import app, main
-from outbox_core.effects import held
+from outbox_core.engine.settle import held
 
 __all__ = ["app"]
 

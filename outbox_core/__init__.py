@@ -11,20 +11,21 @@ from outbox_core.common.library_errors import explaining_missing_names
 
 if TYPE_CHECKING:
     from outbox_core._compat.methods import TurnReport as TurnReport
+    from outbox_core.admin.dead_letters import DeadLetter as DeadLetter
+    from outbox_core.admin.dead_letters import SettleReport as SettleReport
+    from outbox_core.admin.pausing import Resumed as Resumed
     from outbox_core.boards.api import Boards as Boards
     from outbox_core.boards.changes import CardChanged as CardChanged
     from outbox_core.boards.changes import ColumnChanged as ColumnChanged
     from outbox_core.boards.model import Board as Board
     from outbox_core.boards.model import Card as Card
     from outbox_core.boards.projectors import Projection as Projection
-    from outbox_core.effects.batches import Batch as Batch
-    from outbox_core.effects.batches import BatchCall as BatchCall
-    from outbox_core.effects.causes import Cause as Cause
-    from outbox_core.effects.dead_letters import DeadLetter as DeadLetter
-    from outbox_core.effects.dead_letters import SettleReport as SettleReport
-    from outbox_core.effects.pauses import Pause as Pause
-    from outbox_core.effects.pausing import Resumed as Resumed
-    from outbox_core.effects.quotas import Limit as Limit
+    from outbox_core.engine.limits.quotas import Limit as Limit
+    from outbox_core.engine.model.batches import Batch as Batch
+    from outbox_core.engine.model.batches import BatchCall as BatchCall
+    from outbox_core.engine.model.causes import Cause as Cause
+    from outbox_core.engine.pauses.scopes import Pause as Pause
+    from outbox_core.engine.run.slice import SliceReport as SliceReport
     from outbox_core.errors import AccessDeniedError as AccessDeniedError
     from outbox_core.errors import BoardNotFoundError as BoardNotFoundError
     from outbox_core.errors import CardNotFoundError as CardNotFoundError
@@ -88,7 +89,6 @@ if TYPE_CHECKING:
     from outbox_core.telemetry.metrics import Overview as Overview
     from outbox_core.worker.celery.install import install as install
     from outbox_core.worker.lifecycle_consumer import LifecycleConsumer as LifecycleConsumer
-    from outbox_core.worker.slice import SliceReport as SliceReport
 
 sys.meta_path.insert(0, FormerPathImporter())
 
@@ -97,12 +97,12 @@ _EXPORTS = {
     "boards.changes": "CardChanged ColumnChanged",
     "boards.model": "Board Card",
     "boards.projectors": "Projection",
-    "effects.batches": "Batch BatchCall",
-    "effects.causes": "Cause",
-    "effects.dead_letters": "DeadLetter SettleReport",
-    "effects.pauses": "Pause",
-    "effects.pausing": "Resumed",
-    "effects.quotas": "Limit",
+    "engine.model.batches": "Batch BatchCall",
+    "engine.model.causes": "Cause",
+    "admin.dead_letters": "DeadLetter SettleReport",
+    "engine.pauses.scopes": "Pause",
+    "admin.pausing": "Resumed",
+    "engine.limits.quotas": "Limit",
     "errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
     "DefinitiveError EffectNotFoundError InvalidInputError LimitNotFoundError OutboxError RetryLater "
     "RowNotFoundError ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError "
@@ -137,7 +137,7 @@ _EXPORTS = {
     "_compat.methods": "TurnReport",
     "worker.celery.install": "install",
     "worker.lifecycle_consumer": "LifecycleConsumer",
-    "worker.slice": "SliceReport",
+    "engine.run.slice": "SliceReport",
 }
 _MODULE_BY_NAME = {name: f"outbox_core.{module}" for module, names in _EXPORTS.items() for name in names.split()}
 

@@ -5,18 +5,18 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.runtime import EngineRuntime
 from outbox_core.handlers import Registry
-from outbox_core.runtime import EngineRuntime
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.boards.projectors import Projector
+    from outbox_core.engine.runtime import Handler
     from outbox_core.events.bots import Bot
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.observers import Observer
-    from outbox_core.runtime import Handler
     from outbox_core.tasks.registry import TaskHandler, Tasks
 
 

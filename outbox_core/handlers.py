@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 from outbox_core.boards.projectors import Projector
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.common.user_code import is_async, require_synchronous, signature_of
-from outbox_core.effects.flow import NO_FLOW, Flow, RetryPolicy
+from outbox_core.engine.model.flow import NO_FLOW, Flow, RetryPolicy
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.bots import Bot
 from outbox_core.lifecycle.observers import Observer
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from outbox_core.common.limits import Duration, Limits
-    from outbox_core.effects.batches import Batch
-    from outbox_core.effects.quotas import Limit
+    from outbox_core.engine.limits.quotas import Limit
+    from outbox_core.engine.model.batches import Batch
     from outbox_core.events.model import Event
     from outbox_core.lifecycle.observers import Reconciliation
 

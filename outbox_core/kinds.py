@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, cast
 
-from outbox_core.effects.model import LAUNCH, TASK
+from outbox_core.engine.model.effect import LAUNCH, TASK
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.effects.extending import Kind
+    from outbox_core.engine.extending import Kind
 
 
 @cache

@@ -10,20 +10,20 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from outbox_core.admin.pausing import end_timed_pauses
 from outbox_core.boards.projectors import Projector
 from outbox_core.common.limits import Limits
 from outbox_core.common.process import PerProcess
 from outbox_core.common.system import SystemEntropy
 from outbox_core.common.user_code import is_async, require_synchronous
-from outbox_core.effects.hints import unblock
-from outbox_core.effects.pausing import end_timed_pauses
-from outbox_core.effects.staged import RELAY
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.keys.staged import RELAY
+from outbox_core.engine.model.hints import unblock
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.events.bots import Bot
 from outbox_core.events.following.followers import EventFollowers
 from outbox_core.events.scheduling import fire_schedules
-from outbox_core.events.staged import relay_tenant
+from outbox_core.events.staged_events import relay_tenant
 from outbox_core.feature_runtime import Runtime
 from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.kinds import all_kinds
@@ -34,7 +34,7 @@ from outbox_core.settings import Settings
 from outbox_core.stores.memory.clock import MemoryClock
 from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.tasks.periodic.firing import Entries, Firing
-from outbox_core.tasks.sending.staged import unblock_and_relay
+from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 

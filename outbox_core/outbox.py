@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Self
 from outbox_core._compat.methods import FormerMethods
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.process import renewed
-from outbox_core.effects.hints import NoHints
-from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.runtime import RunScope, no_scope
 from outbox_core.events.api import EventMethods
 from outbox_core.events.append import append_events
 from outbox_core.lifecycle.listeners import ProcessListeners
@@ -18,7 +19,6 @@ from outbox_core.operations.limits.api import LimitMethods
 from outbox_core.operations.pausing import PauseMethods
 from outbox_core.operations.schedules.api import ScheduleOperatorMethods
 from outbox_core.operations.tasks.api import TaskOperatorMethods
-from outbox_core.runtime import RunScope, no_scope
 from outbox_core.settings import Settings, load_settings
 from outbox_core.tasks.periodic.api import ScheduleMethods
 from outbox_core.tasks.sql.api import OnceMethods
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.api import Boards
     from outbox_core.common.limits import Limits
-    from outbox_core.effects.hints import Hints
+    from outbox_core.engine.model.hints import Hints
     from outbox_core.events.append import Appended
     from outbox_core.events.following.block import Following
     from outbox_core.events.following.follower import FollowedEvent

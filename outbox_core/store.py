@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
-from outbox_core.effects.handles import EngineGroup, EngineMaintenance, EngineStore
-from outbox_core.effects.states import State
+from outbox_core.engine.model.states import State
+from outbox_core.engine.store.handles import EngineGroup, EngineMaintenance, EngineStore
 from outbox_core.lifecycle.store import CardEntities, LifecycleMaintenance
 from outbox_core.telemetry.metrics import MetricsStore
 
@@ -14,18 +14,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
+    from outbox_core.admin.effects import AdministeredEffects
+    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.admin.pause_store import PauseStore
+    from outbox_core.admin.workflow_reads import WorkflowReads
+    from outbox_core.admin.write_refusals import WriteProbe
     from outbox_core.boards.model import BoardStore, CardStore
     from outbox_core.common.transactions import Transaction, Transactions
-    from outbox_core.effects.administered import AdministeredEffects
-    from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.outcomes import RunRecord
-    from outbox_core.effects.pause_store import PauseStore
-    from outbox_core.effects.pauses import Scope
-    from outbox_core.effects.server_clock import FutureTimes
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.stored_values import StoredValue
-    from outbox_core.effects.workflow_reads import WorkflowReads
-    from outbox_core.effects.write_refusals import WriteProbe
+    from outbox_core.engine.model.outcomes import RunRecord
+    from outbox_core.engine.model.server_clock import FutureTimes
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_values import StoredValue
+    from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.events.data import EventData
     from outbox_core.events.following.store import EventFeed
     from outbox_core.events.model import Event, LogEntry, Undecodable

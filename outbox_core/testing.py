@@ -16,12 +16,12 @@ from weakref import WeakSet
 
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import Duration, as_duration
-from outbox_core.effects.admission import Admission
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.staged import RELAY
-from outbox_core.effects.states import LIVE, State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.keys.staged import RELAY
+from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.states import LIVE, State
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
 from outbox_core.handlers import import_from_here, load_bots

@@ -16,13 +16,13 @@ from outbox_core.common.redaction import register_secrets
 from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntropy, writer_id
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.common.wait_budget import wait_budget
+from outbox_core.engine.runtime import RunScope, no_scope
 from outbox_core.errors import ConfigurationError
 from outbox_core.feature_runtime import Runtime
 from outbox_core.handlers import observers, projectors, registry
 from outbox_core.kinds import all_kinds
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.lifecycle.placement import ConsumerLocation
-from outbox_core.runtime import RunScope, no_scope
 from outbox_core.settings import Settings, secrets_of
 from outbox_core.tasks import framework
 from outbox_core.tasks.sql.rows import is_sql_session, is_sql_transaction
@@ -34,14 +34,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from outbox_core.effects.hints import Hints
+    from outbox_core.engine.model.hints import Hints
+    from outbox_core.engine.store.finding import WorkFinder
     from outbox_core.events.following.followers import EventFollowers
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.following import Followers
     from outbox_core.lifecycle.store import LifecycleDatabase
     from outbox_core.store import Store
     from outbox_core.stores.listening import SharedListener
-    from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.registry import Tasks
     from outbox_core.tasks.sql.receipts import Receipts
@@ -436,9 +436,9 @@ class Wiring(OutboxBase):
         )
 
     def _open(self) -> ProcessResources:
+        from outbox_core.engine.store.finding import WorkFinder
         from outbox_core.stores.mongo.abandoned import driver_info
         from outbox_core.stores.mongo.client import POOL_SIZE, connect, may_interrupt
-        from outbox_core.stores.mongo.finding import WorkFinder
         from outbox_core.stores.mongo.lifecycle.listening import CardListener
         from outbox_core.stores.mongo.sessions import CallersSessions
         from outbox_core.stores.mongo.store import MongoStore

@@ -2,9 +2,9 @@
 
 This package only configures the app. The code that makes a task durable is in `outbox_core`:
 
-- Claims: `Claimer` in worker/dispatch/claimer.py makes them, and stores/mongo/effects/claiming.py writes them.
-- Leases: `HeldJobs.renew` in effects/held.py renews them, and worker/upkeep/recovery.py reclaims expired ones.
-- The fence: `edge_filter` in stores/codec/transitions.py lets only an effect's current claim store its outcome.
+- Claims: `Claimer` in engine/dispatch/claimer.py makes them, and engine/store/claiming.py writes them.
+- Leases: `HeldJobs.renew` in engine/settle/held.py renews them, and engine/settle/recovery.py reclaims expired ones.
+- The fence: `edge_filter` in engine/store/transitions_codec.py lets only an effect's current claim store its outcome.
 """
 
 from __future__ import annotations

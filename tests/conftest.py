@@ -244,4 +244,4 @@ def named_outbox(named_database: Database) -> Iterator[Outbox]:
 @pytest.fixture
 def own_limits(monkeypatch):
     """Let the test define a `Limit` whose name other tests use too."""
-    monkeypatch.setattr("outbox_core.effects.quotas._defined", {})
+    monkeypatch.setattr("outbox_core.engine.limits.quotas._defined", {})

@@ -10,7 +10,7 @@ import psutil
 from benchmarks.bench import Bench, Case, Outcome, Table
 from benchmarks.figures import number
 from benchmarks.outbox_stage import OutboxStage, outbox_stage
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
 
 _PAGE = 1_000
 _SELECTED = ("--tenant", "acme", "--rate", "100000")

@@ -20,7 +20,7 @@ from benchmarks.peers import dbos, temporal
 from benchmarks.peers.inside import STEPS, chunks
 from benchmarks.rounds import Field
 from outbox_core.common.ids import task_key
-from outbox_core.effects.states import LIVE
+from outbox_core.engine.model.states import LIVE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -10,8 +10,8 @@ from outbox_core.worker.api import WorkerMethods
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.engine.run.slice import SliceReport
     from outbox_core.events.drain import DrainReport
-    from outbox_core.worker.slice import SliceReport
 
 
 @dataclass(frozen=True, slots=True)

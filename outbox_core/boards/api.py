@@ -30,7 +30,7 @@ from outbox_core.boards.validation import (
     require_text,
 )
 from outbox_core.common.ids import Id, as_id, fitting_id, require_id
-from outbox_core.effects.model import STATE_DELETE, STATE_RENAME, WATCHDOG
+from outbox_core.engine.model.effect import STATE_DELETE, STATE_RENAME, WATCHDOG
 from outbox_core.errors import BoardNotFoundError, InvalidInputError
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from outbox_core.boards.model import CARD_TYPE, Board
 from outbox_core.common.ids import fitting_id
 from outbox_core.common.limits import MAX_COLUMN_CARDS, whole_milliseconds
-from outbox_core.effects.model import BOARD, Attributes, Snapshot
+from outbox_core.engine.model.effect import BOARD, Attributes, Snapshot
 from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.transaction import retry_transaction, run_once

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 from outbox_core.boards.projectors import Projection
 from outbox_core.common.user_code import require_finished
-from outbox_core.effects.outcomes import THIS_WORKER, Delivered, Failed, PassedOver
-from outbox_core.effects.running import acting_for, attempt, outcome_from_exception, running
+from outbox_core.engine.model.outcomes import THIS_WORKER, Delivered, Failed, PassedOver
+from outbox_core.engine.run.running import acting_for, attempt, outcome_from_exception, running
 
 if TYPE_CHECKING:
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.events.launching import EventJob
     from outbox_core.events.model import Event
     from outbox_core.feature_runtime import Runtime

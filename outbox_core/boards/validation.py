@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from outbox_core.common.ids import as_id, is_text, require_event_id
-from outbox_core.effects.model import MACHINE_REASONS
+from outbox_core.engine.model.effect import MACHINE_REASONS
 from outbox_core.errors import InvalidInputError
 
 MAX_COLUMNS = 100

@@ -14,7 +14,7 @@ from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.options import json_option, optional_audit_options
 from outbox_core.cli.output import counted, echo, fields_of, print_json, print_table
 from outbox_core.common.terminal import Exit, say
-from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError, InvariantError
 from outbox_core.operations.audit import ROWS
 from outbox_core.operations.audit.report import UNPROVEN, Fault

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from outbox_core.admin.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.cli.bulk import ctrl_c, parse_rate, progress_bar
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import (
@@ -36,7 +37,6 @@ from outbox_core.cli.output import (
 )
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
-from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.operations.dead_letters import dead_filter

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.cli.opening import celery_app, load_handlers, mongo_database, opened
 from outbox_core.cli.options import json_option, required_audit_options
 from outbox_core.cli.output import counted, echo, print_json
 from outbox_core.common.redaction import redact
 from outbox_core.common.terminal import Exit, say
-from outbox_core.effects.model import RESTORED
-from outbox_core.effects.operator_request import operator_request
+from outbox_core.engine.model.effect import RESTORED
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import import_from_here
 from outbox_core.operations.check_results import CheckResult
@@ -41,7 +41,7 @@ from outbox_core.stores.mongo.schema import complete_schema
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.outbox import Outbox
 
 _OWN_APP = f"if you use install(app), {LOAD_APP} instead"

@@ -26,9 +26,9 @@ from outbox_core.cli.output import (
 )
 from outbox_core.common.ids import TASKS, split_key
 from outbox_core.common.terminal import say
-from outbox_core.effects.outcomes import DELIVERED
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.outcomes import DELIVERED
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.listing import list_effects
 from outbox_core.operations.masking import for_display

@@ -13,7 +13,7 @@ from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, options_text
 from outbox_core.cli.output import counted, echo, fields_of, print_json
 from outbox_core.common.terminal import say
-from outbox_core.effects.model import DEFAULT_TENANT, TASK
+from outbox_core.engine.model.effect import DEFAULT_TENANT, TASK
 from outbox_core.errors import EventNotFoundError
 from outbox_core.operations.explain import MAX_EVENTS
 from outbox_core.operations.explain.history import moment, span, task_action

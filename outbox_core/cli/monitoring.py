@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import timedelta
 
-    from outbox_core.effects.pauses import Pause
+    from outbox_core.engine.pauses.scopes import Pause
     from outbox_core.operations.stats import TenantStats
     from outbox_core.outbox import Outbox
     from outbox_core.telemetry.metrics import Overview

@@ -11,7 +11,7 @@ import click
 
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.terminal import say
-from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.handlers import import_from_here, load_bots, registry
 from outbox_core.outbox import Outbox

@@ -10,7 +10,7 @@ import click
 
 from outbox_core.common.limits import parse_duration
 from outbox_core.common.terminal import login, say
-from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:

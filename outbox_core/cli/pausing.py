@@ -21,7 +21,7 @@ from outbox_core.cli.options import (
 from outbox_core.cli.output import counted, echo, instant_text, print_json, print_table
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.terminal import say
-from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
+from outbox_core.engine.pauses.scopes import PauseKind, Scope, scope_of_bot
 from outbox_core.errors import ConsumerNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import resume_command
@@ -30,8 +30,8 @@ from outbox_core.stores.mongo.admin import bots_in_use
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.pauses import Pause
-    from outbox_core.effects.pausing import Resumed
+    from outbox_core.admin.pausing import Resumed
+    from outbox_core.engine.pauses.scopes import Pause
     from outbox_core.outbox import Outbox
 
 NO_REASON = "no reason given"

@@ -14,7 +14,7 @@ from outbox_core.cli.output import instant_text, print_json, print_result, print
 from outbox_core.cli.task_schedules import any_tenant_option, pause, print_schedules, resume, run, show
 from outbox_core.common.ids import is_id
 from outbox_core.common.terminal import say
-from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import DefinitiveError, InvalidInputError, ScheduleNotFoundError
 
 if TYPE_CHECKING:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.cli.bulk import confirm, ctrl_c, parse_rate, progress_bar
 from outbox_core.cli.changing import report_document, say_what_remains
 from outbox_core.cli.opening import opened
@@ -18,9 +19,8 @@ from outbox_core.cli.task_filter import TaskFilter, filter_options, report_unrel
 from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.paths import split_label
-from outbox_core.effects.steps import StepKind
+from outbox_core.engine.workflows.paths import split_label
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.signals import parse_value, send_audited

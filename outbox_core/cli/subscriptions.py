@@ -23,11 +23,11 @@ from outbox_core.cli.output import print_json, print_result, print_table
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.common.terminal import say
-from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import AccessDeniedError, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.declaring import remove_declared
 from outbox_core.events.shared import start_time, store_to_change
-from outbox_core.events.staged import relay_tenant
+from outbox_core.events.staged_events import relay_tenant
 from outbox_core.events.subscribing import (
     check_handler,
     enable_subscription,

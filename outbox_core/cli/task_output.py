@@ -16,8 +16,8 @@ from outbox_core.cli.output import counted, echo, print_table
 from outbox_core.cli.workflow import workflow_lines
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.terminal import say
-from outbox_core.effects.model import DEFAULT_TENANT, TASK
-from outbox_core.effects.workers import node_name
+from outbox_core.engine.model.effect import DEFAULT_TENANT, TASK
+from outbox_core.engine.model.workers import node_name
 from outbox_core.operations.explain.history import run_end, span
 from outbox_core.tasks.scan import UNKNOWN_PLACE
 from outbox_core.tasks.states import TaskState
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.cli.task_filter import TaskFilter
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.operations.explain.model import AttemptSummary
     from outbox_core.operations.tasks.detail import TaskDetail
     from outbox_core.operations.tasks.errors import ErrorGroups

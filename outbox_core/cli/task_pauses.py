@@ -13,7 +13,7 @@ from outbox_core.cli.output import counted, instant_text, print_json, print_resu
 from outbox_core.cli.pausing import NO_REASON, pause_document, pause_options, resume_options, scope_document
 from outbox_core.common.limits import as_duration
 from outbox_core.common.terminal import Exit, say
-from outbox_core.effects.pauses import TASK_KINDS, PauseKind
+from outbox_core.engine.pauses.scopes import TASK_KINDS, PauseKind
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import resume_command, task_scope
@@ -21,7 +21,7 @@ from outbox_core.operations.tasks.pausing import resume_command, task_scope
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.pauses import Pause, Scope
+    from outbox_core.engine.pauses.scopes import Pause, Scope
     from outbox_core.outbox import Outbox
 
 _selection = stacked(

@@ -10,7 +10,7 @@ import click
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, required_audit_options, stacked
 from outbox_core.cli.output import echo, instant_text, print_fields, print_json, print_result, print_table
-from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.engine.model.effect import DEFAULT_TENANT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -16,7 +16,7 @@ from outbox_core.django.apps import installed_app
 from outbox_core.django.conf import database_alias, has_table_of_calls, is_testing
 from outbox_core.django.tasks_api import BaseTaskBackend, TaskResultDoesNotExist, base, signals
 from outbox_core.django.transactions import pending_rows
-from outbox_core.effects.chunks import is_large
+from outbox_core.engine.model.chunks import is_large
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks import framework
 from outbox_core.tasks.ids import new_task_id

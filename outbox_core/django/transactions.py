@@ -13,8 +13,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from outbox_core.common.django_threads import own_blocks
 from outbox_core.django.conf import database_alias, has_table_of_calls, is_testing
 from outbox_core.django.internals import entered_connections
-from outbox_core.effects.event_loop import in_event_loop
-from outbox_core.effects.running import assigned
+from outbox_core.engine.run.event_loop import in_event_loop
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks import framework
 from outbox_core.tasks.framework import AfterCommit, Framework

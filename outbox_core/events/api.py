@@ -12,7 +12,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.common.payload import to_json
-from outbox_core.effects.running import current_tenant
+from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import (
     Appended,

@@ -13,13 +13,13 @@ from outbox_core.common.ids import Id, as_id
 from outbox_core.common.limits import DEFAULT_EVENT_BYTES, MAX_ATTRIBUTES_BYTES, MAX_COMMAND_ROWS
 from outbox_core.common.payload import json_bytes, require_json, to_json
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.causes import trace_of_event
-from outbox_core.effects.hints import hint_when
-from outbox_core.effects.model import APP, Attributes, Snapshot
+from outbox_core.engine.model.causes import trace_of_event
+from outbox_core.engine.model.effect import APP, Attributes, Snapshot
+from outbox_core.engine.model.hints import hint_when
 from outbox_core.errors import EventConflictError, InvalidInputError, OutboxError, TransientError
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
-from outbox_core.events.staged import allocate_after_staged, stage_if_others_wait
+from outbox_core.events.staged_events import allocate_after_staged, stage_if_others_wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import launch_key
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.hints import hint_effects
-from outbox_core.effects.repeats import RECEIPTS_OF, REPEAT, WEBHOOK_ID, LaunchName
+from outbox_core.engine.model.hints import hint_effects
+from outbox_core.engine.model.repeats import RECEIPTS_OF, REPEAT, WEBHOOK_ID, LaunchName
 from outbox_core.errors import RowsRefusedError
 from outbox_core.events.backfill_launches import first_placement
 from outbox_core.events.deliveries import Delivery, read_deliveries
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.model import NewEffect
+    from outbox_core.engine.model.effect import NewEffect
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime

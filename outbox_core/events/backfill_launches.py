@@ -12,8 +12,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import BACKFILL_RANK, LAUNCH_KEYS, OrderingKey, Placement
-from outbox_core.effects.repeats import LaunchName
+from outbox_core.engine.model.flow import BACKFILL_RANK, LAUNCH_KEYS, OrderingKey, Placement
+from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import DIRECT
@@ -22,9 +22,9 @@ from outbox_core.events.transaction import commit_outcome, run_in_transaction
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.job import Job
-    from outbox_core.effects.model import Effect, NewEffect
-    from outbox_core.effects.outcomes import Rerouted
+    from outbox_core.engine.model.effect import Effect, NewEffect
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.outcomes import Rerouted
     from outbox_core.events.model import Undecodable
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction

@@ -8,14 +8,13 @@ from typing import TYPE_CHECKING
 from outbox_core.common.limits import as_duration
 from outbox_core.common.payload import result_as_json
 from outbox_core.common.user_code import reraise_shutdown
-from outbox_core.effects.batch_caller import batch_caller
-from outbox_core.effects.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
-from outbox_core.effects.batches import BatchCall, Fails, Retries, Succeeds, mark_rest, size_after_error
-from outbox_core.effects.causes import caused_by_batch, current_caller, current_cause
-from outbox_core.effects.coroutines import run_coroutine
-from outbox_core.effects.flow import DEFAULT_RETRIES, Placement
-from outbox_core.effects.outcomes import Crashed, Delivered, Rerouted
-from outbox_core.effects.running import (
+from outbox_core.engine.model.batches import BatchCall, Fails, Retries, Succeeds, mark_rest, size_after_error
+from outbox_core.engine.model.causes import caused_by_batch, current_caller, current_cause
+from outbox_core.engine.model.flow import DEFAULT_RETRIES, Placement
+from outbox_core.engine.model.outcomes import Crashed, Delivered, Rerouted
+from outbox_core.engine.run.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
+from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.running import (
     acting_for,
     assigned,
     attempt,
@@ -33,6 +32,7 @@ from outbox_core.errors import (
     StrictModeError,
     TransientError,
 )
+from outbox_core.events.batch_caller import batch_caller
 from outbox_core.events.bots import launch_arguments
 from outbox_core.events.launching import Launch, prepare_launch, promote_card
 from outbox_core.events.subscriptions import BOARD_MODE
@@ -41,8 +41,8 @@ from outbox_core.events.transaction import batch_transaction, commit_outcomes
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.job import Job
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.events.bots import BotTransaction
     from outbox_core.events.launching import EventJob
     from outbox_core.feature_runtime import Runtime

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from outbox_core.common.ids import require_id
 from outbox_core.common.payload import copy_json
-from outbox_core.effects.flow import DEFAULT_RETRIES, NO_FLOW, Flow, RetryPolicy
-from outbox_core.effects.holds import HoldTime, no_limit
+from outbox_core.engine.limits.holds import HoldTime, no_limit
+from outbox_core.engine.model.flow import DEFAULT_RETRIES, NO_FLOW, Flow, RetryPolicy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import timedelta
 
     from outbox_core.common.limits import Limits
-    from outbox_core.effects.endpoints import EndpointHolds
+    from outbox_core.events.endpoints import EndpointHolds
     from outbox_core.events.model import Event
     from outbox_core.events.subscriptions import Subscription
 

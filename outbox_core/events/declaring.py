@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import ALL_TENANTS
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.pauses import holds
-from outbox_core.effects.workers import CODE_FIELDS
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.model.workers import CODE_FIELDS
+from outbox_core.engine.pauses.scopes import holds
 from outbox_core.errors import AccessDeniedError, ContentionError, SubscriptionNotFoundError
 from outbox_core.events.retiring import Deployment, Handover
 from outbox_core.events.shared import shared_subscriptions
@@ -30,7 +30,7 @@ from outbox_core.events.versions import declared_by, reporting, versions_of, wit
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.events.subscriptions import Route, Subscription
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store

@@ -6,16 +6,16 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.drops import UNSUBSCRIBED
-from outbox_core.effects.matches import call_key_of
-from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, ENQUEUED, DropReason
-from outbox_core.effects.repeats import LaunchName
-from outbox_core.effects.states import State
+from outbox_core.engine.model.matches import call_key_of
+from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, ENQUEUED, DropReason
+from outbox_core.engine.model.repeats import LaunchName
+from outbox_core.engine.model.states import State
+from outbox_core.events.drops import UNSUBSCRIBED
 
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
     from outbox_core.store import TenantStore
 

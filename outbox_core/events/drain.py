@@ -15,8 +15,8 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.limits import DIRECT_GAP_GRACE, MAX_MARKS
-from outbox_core.effects.hints import hint_effects
-from outbox_core.effects.model import DEAD_EVENT
+from outbox_core.engine.model.effect import DEAD_EVENT
+from outbox_core.engine.model.hints import hint_effects
 from outbox_core.errors import OutboxError, RowsRefusedError, TransientError, UnreachableError
 from outbox_core.events.matching import match_events
 from outbox_core.events.model import Mark, contiguous_length, missing_between, over_age, with_mark
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.effects.model import NewEffect
-    from outbox_core.effects.store import EffectWriter
+    from outbox_core.engine.model.effect import NewEffect
+    from outbox_core.engine.store.protocols import EffectWriter
     from outbox_core.events.matching import MatchedEvents
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import Cursor, Head

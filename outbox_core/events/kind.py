@@ -7,13 +7,13 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, cast
 
 from outbox_core.boards.projecting import check_projection, project_move
-from outbox_core.effects import model as effects
-from outbox_core.effects.drops import drop_of, record_drops
-from outbox_core.effects.outcomes import ENQUEUED, THIS_WORKER, Delivered, PassedOver
-from outbox_core.effects.stored_queues import is_separate
+from outbox_core.engine.model import effect as effects
+from outbox_core.engine.model.outcomes import ENQUEUED, THIS_WORKER, Delivered, PassedOver
+from outbox_core.engine.model.stored_queues import is_separate
 from outbox_core.errors import TransientError
 from outbox_core.events.backfill_launches import record_backfilled
 from outbox_core.events.batches import run_launches
+from outbox_core.events.drops import drop_of, record_drops
 from outbox_core.events.launching import (
     EventJob,
     ExecutionContext,
@@ -33,11 +33,11 @@ from outbox_core.events.unsubscribed import apply_subscriptions
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.extending import Accepting
-    from outbox_core.effects.job import Finished, Job
-    from outbox_core.effects.model import Claim, Effect
-    from outbox_core.effects.outcomes import Outcome
-    from outbox_core.effects.pauses import Scope
+    from outbox_core.engine.extending import Accepting
+    from outbox_core.engine.model.effect import Claim, Effect
+    from outbox_core.engine.model.job import Finished, Job
+    from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Stores, TenantGroup, TenantStore
 

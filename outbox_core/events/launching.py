@@ -12,15 +12,13 @@ from outbox_core.boards.model import without_labels
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.common.payload import result_as_json
-from outbox_core.effects.causes import caused_by, current_cause
-from outbox_core.effects.coroutines import run_coroutine
-from outbox_core.effects.endpoints import EndpointGoneError, EndpointHolds, NotSent
-from outbox_core.effects.flow import BACKFILL_RANK, DEFAULT_RETRIES, Placement, RetryPolicy
-from outbox_core.effects.holds import HoldTime, hold_limit
-from outbox_core.effects.job import Job
-from outbox_core.effects.matches import call_id_of
-from outbox_core.effects.model import PROJECTION, Origin
-from outbox_core.effects.outcomes import (
+from outbox_core.engine.limits.holds import HoldTime, hold_limit
+from outbox_core.engine.model.causes import caused_by, current_cause
+from outbox_core.engine.model.effect import PROJECTION, Origin
+from outbox_core.engine.model.flow import BACKFILL_RANK, DEFAULT_RETRIES, Placement, RetryPolicy
+from outbox_core.engine.model.job import Job
+from outbox_core.engine.model.matches import call_id_of
+from outbox_core.engine.model.outcomes import (
     ENQUEUED,
     PROMOTED,
     THIS_WORKER,
@@ -36,9 +34,12 @@ from outbox_core.effects.outcomes import (
     Settlement,
     bounded,
 )
-from outbox_core.effects.pauses import holds
-from outbox_core.effects.repeats import WEBHOOK_ID, LaunchName
-from outbox_core.effects.running import (
+from outbox_core.engine.model.repeats import WEBHOOK_ID, LaunchName
+from outbox_core.engine.model.states import DONE
+from outbox_core.engine.model.stored_queues import broker_queue, limiter_key, moved_queue
+from outbox_core.engine.pauses.scopes import holds
+from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.running import (
     acting_for,
     assigned,
     attempt,
@@ -48,8 +49,6 @@ from outbox_core.effects.running import (
     outcome_from_exception,
     running,
 )
-from outbox_core.effects.states import DONE
-from outbox_core.effects.stored_queues import broker_queue, limiter_key, moved_queue
 from outbox_core.errors import (
     CardNotFoundError,
     ClaimLostError,
@@ -60,6 +59,7 @@ from outbox_core.errors import (
 )
 from outbox_core.events.backfill_launches import awaits_bots_place, move_to_bots_place, next_placement
 from outbox_core.events.bots import Run, event_argument, launch_arguments
+from outbox_core.events.endpoints import EndpointGoneError, EndpointHolds, NotSent
 from outbox_core.events.matching import placement_of
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, mismatch
@@ -73,9 +73,9 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.model import Binding, Card
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.model import Effect
-    from outbox_core.effects.outcomes import Outcome
-    from outbox_core.effects.pauses import Scope
+    from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.events.bots import Bot, BotTransaction
     from outbox_core.events.model import Undecodable
     from outbox_core.feature_runtime import Runtime

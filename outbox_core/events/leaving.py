@@ -13,12 +13,12 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.extending import Gate
-from outbox_core.effects.flow import Placement
-from outbox_core.effects.model import Attributes, Effect, Snapshot
-from outbox_core.effects.outcomes import Rerouted
-from outbox_core.effects.stored_queues import broker_queue, is_separate, left_queue, moved_queue
+from outbox_core.engine.extending import Gate
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.effect import Attributes, Effect, Snapshot
+from outbox_core.engine.model.flow import Placement
+from outbox_core.engine.model.outcomes import Rerouted
+from outbox_core.engine.model.stored_queues import broker_queue, is_separate, left_queue, moved_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
 from outbox_core.events.moving import is_untouched, may_have_started
@@ -29,9 +29,9 @@ from outbox_core.tasks.ownership import queue_of_owner
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.extending import Redirect
-    from outbox_core.effects.job import Job
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.extending import Redirect
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.events.store import Declaration
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import duration_text
-from outbox_core.effects.flow import LAUNCH_KEYS, MAX_PRIORITY, NO_FLOW, OrderingKey, Placement
-from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, NewEffect
-from outbox_core.effects.outcomes import bounded, bounded_error_class
+from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, PROJECTION, NewEffect
+from outbox_core.engine.model.flow import LAUNCH_KEYS, MAX_PRIORITY, NO_FLOW, OrderingKey, Placement
+from outbox_core.engine.model.outcomes import bounded, bounded_error_class
 from outbox_core.errors import TransientError
 from outbox_core.events.model import Event, Tombstone, Undecodable
 from outbox_core.events.subscriptions import DIRECT, CatchUp, Match, Route, receivers
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.boards.model import Binding
-    from outbox_core.effects.model import Attributes
+    from outbox_core.engine.model.effect import Attributes
     from outbox_core.events.model import LogEntry, Poison
     from outbox_core.events.store import Cursor
     from outbox_core.events.subscriptions import Subscription

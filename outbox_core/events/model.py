@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import require_event_id
 from outbox_core.common.limits import MAX_MARKS
 from outbox_core.common.payload import copy_json, to_json
-from outbox_core.effects.causes import Cause, read_cause
-from outbox_core.effects.repeats import LaunchName
+from outbox_core.engine.model.causes import Cause, read_cause
+from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from datetime import timedelta
 
-    from outbox_core.effects.model import Attributes
+    from outbox_core.engine.model.effect import Attributes
 
 
 _ATTRIBUTE_STRINGS = ("source", "type", "action", "subject", "reason", "run_id")

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.outcomes import CANCELLED
-from outbox_core.effects.repeats import RECEIPTS_OF, REPEAT, LaunchName
-from outbox_core.effects.states import CANCEL, RERUN, RUN_NOW, State
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.outcomes import CANCELLED
+from outbox_core.engine.model.repeats import RECEIPTS_OF, REPEAT, LaunchName
+from outbox_core.engine.model.states import CANCEL, RERUN, RUN_NOW, State
 from outbox_core.events.bots import event_argument
 from outbox_core.events.subscriptions import mismatch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.deliveries import Delivery
     from outbox_core.events.model import Event
     from outbox_core.events.retiring import Handover

@@ -6,8 +6,8 @@ import logging
 from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.causes import MAX_DEPTH
-from outbox_core.effects.model import BOARD
+from outbox_core.engine.model.causes import MAX_DEPTH
+from outbox_core.engine.model.effect import BOARD
 from outbox_core.events.model import Event
 from outbox_core.events.run_ids import report_run_id
 from outbox_core.tasks.display import one_line

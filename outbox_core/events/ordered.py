@@ -15,9 +15,9 @@ from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from outbox_core.boards.changes import stored_card
-from outbox_core.effects.flow import BACKFILL_RANK, LAUNCH_KEYS
-from outbox_core.effects.job import Result
-from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Postponed, settlement
+from outbox_core.engine.model.flow import BACKFILL_RANK, LAUNCH_KEYS
+from outbox_core.engine.model.job import Result
+from outbox_core.engine.model.outcomes import Delivered, Dropped, DropReason, Postponed, settlement
 from outbox_core.events.backfill_launches import record_backfilled
 from outbox_core.events.launching import check_launch, launch_task, read_context, remove_labels
 from outbox_core.events.matching import launch_order
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.job import Job
-    from outbox_core.effects.model import Effect
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.events.launching import EventJob
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction

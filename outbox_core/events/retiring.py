@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import LIBRARY_PREFIXES
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL, Service, Worker
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.model.workers import GONE_AFTER, RECORD_INTERVAL, Service, Worker
 from outbox_core.events.subscriptions import CatchUp, Match, Route, Subscription, failing_term
 from outbox_core.events.versions import given_up, overlap, reporting, versions_of, without
 

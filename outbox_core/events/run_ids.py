@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.effects.causes import read_cause
+from outbox_core.engine.model.causes import read_cause
 from outbox_core.events.subscriptions import mismatch
 from outbox_core.tasks.registry import handlers_of
 

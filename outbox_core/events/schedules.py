@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from outbox_core.common.cron import cron_times
 from outbox_core.common.ids import join_key, require_id
-from outbox_core.effects.model import SCHEDULE, Attributes
-from outbox_core.effects.order import in_ms
+from outbox_core.engine.model.effect import SCHEDULE, Attributes
+from outbox_core.engine.model.order import in_ms
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import NewEvent
 

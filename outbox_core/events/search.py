@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
     from outbox_core.events.store import JournalEntry, StagedEvent
 
@@ -146,7 +146,7 @@ class EventSearch(Protocol):
         """Return the tasks that have one of these events as their argument."""
 
     def called_tasks(self, sources: Collection[str]) -> Sequence[StoredEffect]:
-        """Return the tasks of any tenant with one of these values as their SOURCE; see `effects/causes.py`."""
+        """Return the tasks of any tenant with one of these values as their SOURCE; see `engine/model/causes.py`."""
 
     def batches(self, event_keys: Collection[str]) -> set[str]:
         """Return the SOURCE of each batch that has made a call, or published an event, with these events' data."""

@@ -6,17 +6,17 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from outbox_core.effects.workers import Service
+from outbox_core.engine.model.workers import Service
 from outbox_core.events.model import Poison
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.pauses import Scope
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.events.model import Event, Horizon, LogEntry, Mark, Undecodable
     from outbox_core.events.subscriptions import Route, Subscription
 

@@ -8,17 +8,17 @@ from dataclasses import asdict, dataclass, replace
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Protocol
 
+from outbox_core.admin.pausing import release_paused, resumable_subscriptions
 from outbox_core.boards.model import CARD_TYPE
 from outbox_core.common.ids import ALL_TENANTS, task_bot_id
 from outbox_core.common.limits import MAX_SUBSCRIPTION_BYTES, MAX_VARS_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.common.user_code import signature_of
-from outbox_core.effects.model import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
-from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.effects.pausing import release_paused, resumable_subscriptions
+from outbox_core.engine.model.effect import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
 from outbox_core.events.shared import start_time, store_to_change
-from outbox_core.events.staged import relay_tenant
+from outbox_core.events.staged_events import relay_tenant
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, Subscription, differences
 from outbox_core.events.versions import declared_by
 from outbox_core.events.webhooks import changes_endpoint

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.common.limits import as_duration, duration_text
-from outbox_core.effects.model import BOARD
-from outbox_core.effects.pauses import Scope, holds
+from outbox_core.engine.model.effect import BOARD
+from outbox_core.engine.pauses.scopes import Scope, holds
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.model import Horizon, wrong_type
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.model import Attributes
+    from outbox_core.engine.model.effect import Attributes
     from outbox_core.events.model import Event
 
 VERSION_BYTES = 12

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL
+from outbox_core.engine.model.workers import GONE_AFTER, RECORD_INTERVAL
 from outbox_core.events.subscriptions import Predecessor
 from outbox_core.events.versions import reporting, versions_of
 

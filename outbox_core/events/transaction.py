@@ -13,13 +13,13 @@ from outbox_core.common.system import retry_transient
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
 from outbox_core.common.wait_budget import callers_commands, reserve_pause
-from outbox_core.effects.batch_writes import note_batch_write
-from outbox_core.effects.ending import calls_after_outcome
-from outbox_core.effects.flow import DEFAULT_RETRIES
-from outbox_core.effects.job import Finished
-from outbox_core.effects.outcomes import settlement
-from outbox_core.effects.running import CheckedTransaction, acting_for, assigned, current_transaction
-from outbox_core.effects.settling import settle_with
+from outbox_core.engine.model.flow import DEFAULT_RETRIES
+from outbox_core.engine.model.job import Finished
+from outbox_core.engine.model.outcomes import settlement
+from outbox_core.engine.run.batch_writes import note_batch_write
+from outbox_core.engine.run.running import CheckedTransaction, acting_for, assigned, current_transaction
+from outbox_core.engine.settle.writer import settle_with
+from outbox_core.engine.workflows.ending import calls_after_outcome
 from outbox_core.errors import (
     ClaimLostError,
     ContentionError,
@@ -37,7 +37,7 @@ from outbox_core.events.append import (
     traced,
 )
 from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
-from outbox_core.events.staged import allocate_after_staged, stage_in_session
+from outbox_core.events.staged_events import allocate_after_staged, stage_in_session
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -45,8 +45,8 @@ if TYPE_CHECKING:
 
     from outbox_core.common.checks import Checks
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.job import Job
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.events.model import NewEvent, TenantEvent
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore

@@ -7,13 +7,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from outbox_core.common.payload import copy_json
-from outbox_core.effects.pauses import PAUSE_COPY_AGE, Scope, holds
+from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE, Scope, holds
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.job import Job
-    from outbox_core.effects.model import Origin, StoredCall
+    from outbox_core.engine.model.effect import Origin, StoredCall
+    from outbox_core.engine.model.job import Job
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.store import Stores, TenantGroup
 

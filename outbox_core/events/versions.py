@@ -10,8 +10,8 @@ from outbox_core.events.subscriptions import CatchUp, Match, Subscription, misma
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from outbox_core.effects.model import Attributes
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.model.effect import Attributes
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.tasks.registry import TaskHandler, Tasks
 
 _ANY_OF = ("sources", "types", "actions", "repos", "authors", "subject_states")

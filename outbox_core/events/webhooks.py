@@ -7,19 +7,19 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.admin.pausing import release_paused, resumable_subscriptions, resume_work
 from outbox_core.common.ids import ALL_TENANTS, join_key
-from outbox_core.effects.flow import RetryPolicy
-from outbox_core.effects.operator_request import OperatorRequest
-from outbox_core.effects.outcomes import Failed, Outcome, Paused, Postponed, RunRecord, overdue_text
-from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.effects.pausing import release_paused, resumable_subscriptions, resume_work
+from outbox_core.engine.model.flow import RetryPolicy
+from outbox_core.engine.model.outcomes import Failed, Outcome, Paused, Postponed, RunRecord, overdue_text
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import RetryLater
 from outbox_core.events.subscriptions import Subscription
 
 if TYPE_CHECKING:
-    from outbox_core.effects.endpoints import EndpointGoneError
-    from outbox_core.effects.job import Job
+    from outbox_core.engine.model.job import Job
     from outbox_core.events.bots import Bot
+    from outbox_core.events.endpoints import EndpointGoneError
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 

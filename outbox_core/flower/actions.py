@@ -11,12 +11,12 @@ from urllib.parse import parse_qsl
 
 from tornado.web import RequestHandler
 
+from outbox_core.admin.dead_letters import SettleReport, delivery_of, require_rate
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.limits import DEFAULT_RATE, as_duration
-from outbox_core.effects.controls import OVERRIDABLE
-from outbox_core.effects.dead_letters import SettleReport, delivery_of, require_rate
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.effects.steps import require_name
+from outbox_core.engine.limits.controls import OVERRIDABLE
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.workflows.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.base import ActionRun, Page
 from outbox_core.flower.display import short

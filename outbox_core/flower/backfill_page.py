@@ -6,7 +6,7 @@ import secrets
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.operator_request import operator_request
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.actions import ActionPage
 from outbox_core.flower.base import ActionRun

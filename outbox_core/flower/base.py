@@ -22,12 +22,12 @@ from urllib.parse import urlencode
 from flower.views import BaseHandler
 from tornado.web import HTTPError, RequestHandler, authenticated
 
+from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.limits import parse_duration
 from outbox_core.common.scanning import showing_scans
 from outbox_core.common.terminal import login
-from outbox_core.effects.dead_letters import SettleReport
-from outbox_core.effects.model import DEFAULT_TENANT, TASK
-from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.engine.model.effect import DEFAULT_TENANT, TASK
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError, UnreachableError
 from outbox_core.flower import display
 from outbox_core.operations.doctor import uses_events
@@ -37,7 +37,7 @@ from outbox_core.stores.mongo.features import INDEX_PENDING, lacks_index
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
-    from outbox_core.effects.write_refusals import WriteRefusal
+    from outbox_core.admin.write_refusals import WriteRefusal
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.outbox import Outbox

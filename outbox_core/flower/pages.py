@@ -8,14 +8,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS
-from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import LetterNotFoundError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
 from outbox_core.operations.deliveries import SubscriptionDetail, subscription_detail
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
 
 if TYPE_CHECKING:
-    from outbox_core.effects.dead_letters import LetterGroup
+    from outbox_core.admin.dead_letters import LetterGroup
     from outbox_core.operations.dead_letters import DeadLetters
     from outbox_core.outbox import Outbox
 

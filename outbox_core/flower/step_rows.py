@@ -6,8 +6,8 @@ from collections import deque
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.paths import step_label
-from outbox_core.effects.steps import StepKind
+from outbox_core.engine.workflows.paths import step_label
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.steps import describe_steps
 from outbox_core.operations.tasks.workflow.calls import label_of
 from outbox_core.tasks.display import one_line
@@ -16,8 +16,8 @@ from outbox_core.tasks.states import TaskState
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.stored_entries import StepEntry
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_entries import StepEntry
     from outbox_core.operations.explain.model import StepSummary
     from outbox_core.operations.tasks.model import StoredTask
 

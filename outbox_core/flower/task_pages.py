@@ -6,10 +6,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, is_event_id, split_key
-from outbox_core.effects.model import TASK
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
-from outbox_core.effects.workers import current_workers, node_name
+from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.workers import current_workers, node_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page
 from outbox_core.flower.display import COUNTED
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
 

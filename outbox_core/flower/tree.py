@@ -8,7 +8,7 @@ from heapq import merge
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.order import EPOCH
+from outbox_core.engine.model.order import EPOCH
 from outbox_core.operations.tasks.workflow import Node
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.admin.dead_letters import DeadLetter, LetterKind, delivery_letter_id
 from outbox_core.common.ids import require_id
 from outbox_core.common.payload import stored_count, stored_text
-from outbox_core.effects.dead_letters import DeadLetter, LetterKind, delivery_letter_id
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, InvalidInputError
 
 if TYPE_CHECKING:

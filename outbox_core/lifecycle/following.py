@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.after_fork import resume_in_child
 from outbox_core.common.system import SystemClock
 from outbox_core.common.user_code import log_failure, require_finished, require_synchronous
-from outbox_core.effects.running import acting_for
+from outbox_core.engine.run.running import acting_for
 from outbox_core.errors import OutboxError
 from outbox_core.lifecycle.events import LifecycleEvent
 from outbox_core.lifecycle.observers import Observation, Reconciliation, observing

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.process import PerProcess, new_lock
 from outbox_core.common.user_code import require_callbacks, require_finished, require_synchronous, reraise_shutdown
-from outbox_core.effects.running import acting_for
+from outbox_core.engine.run.running import acting_for
 from outbox_core.feature_runtime import LifecycleListeners
 from outbox_core.lifecycle.observers import forbid_in_observer
 

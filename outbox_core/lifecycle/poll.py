@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.tracebacks import stored_traceback
 from outbox_core.common.user_code import log_failure, reraise_shutdown
-from outbox_core.effects.running import acting_for
+from outbox_core.engine.run.running import acting_for
 from outbox_core.errors import (
     EventConflictError,
     LeaseLostError,

@@ -11,10 +11,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
+    from outbox_core.admin.dead_letters import DeadFilter, LetterGroup, LetterPosition
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.boards.model import Card, CardStore
     from outbox_core.common.transactions import OwnTransactions, Transaction
-    from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition
-    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.lifecycle.consumers import Consumer, ConsumerSnapshot, DeliveryLetter, Lease, LetterState, Start
     from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, StreamEntry
 

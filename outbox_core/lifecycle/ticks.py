@@ -7,8 +7,8 @@ import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.retention import Pass, prune_tenants
 from outbox_core.common.limits import TICK_SHARE
-from outbox_core.effects.retention import Pass, prune_tenants
 from outbox_core.lifecycle.consumers import floor_of
 
 if TYPE_CHECKING:

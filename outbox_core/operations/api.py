@@ -12,8 +12,8 @@ from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, t
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.scanning import note_scanned
 from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.wiring import Wiring
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.administered import EffectPage
-    from outbox_core.effects.dead_letters import SettleReport
-    from outbox_core.effects.operator_request import OperatorRequest
+    from outbox_core.admin.dead_letters import SettleReport
+    from outbox_core.admin.effects import EffectPage
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.audit import AuditProgress
@@ -251,7 +251,7 @@ class OperatorMethods(Wiring):
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Replay dead letters by id; see `DeadLetters.replay`. Raises LetterNotFoundError before any write."""
-        from outbox_core.effects.dead_letters import Settling
+        from outbox_core.admin.dead_letters import Settling
         from outbox_core.operations.dead_letters import settle_letters
 
         return settle_letters(
@@ -275,7 +275,7 @@ class OperatorMethods(Wiring):
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Discard dead letters by id; see `DeadLetters.discard`. Raises LetterNotFoundError before any write."""
-        from outbox_core.effects.dead_letters import Settling
+        from outbox_core.admin.dead_letters import Settling
         from outbox_core.operations.dead_letters import settle_letters
 
         return settle_letters(
@@ -353,6 +353,6 @@ class OperatorMethods(Wiring):
 
 
 def _operator_request(runtime: Runtime, by: str, why: str) -> OperatorRequest:
-    from outbox_core.effects.operator_request import operator_request
+    from outbox_core.admin.operator_request import operator_request
 
     return operator_request(by, why, runtime.entropy.token())

@@ -6,7 +6,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.server_clock import CLOCK_TOLERANCE, Timed
+from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE, Timed
 from outbox_core.errors import AccessDeniedError
 from outbox_core.operations.check_results import MAX_LISTED, CheckResult
 from outbox_core.operations.explain.history import span

@@ -7,10 +7,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from outbox_core.common.ids import TASKS, require_id
-from outbox_core.common.limits import DEFAULT_RATE
-from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.dead_letters import (
+from outbox_core.admin.dead_letters import (
     DeadFilter,
     LetterKind,
     SettleReport,
@@ -23,9 +20,12 @@ from outbox_core.effects.dead_letters import (
     require_rate,
     tenant_of,
 )
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.states import EDGES, State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.admin.operator_request import operator_request
+from outbox_core.common.ids import TASKS, require_id
+from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.common.user_code import require_callbacks
+from outbox_core.engine.model.states import EDGES, State
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import EffectNotFoundError, InvalidInputError, LetterNotFoundError
 from outbox_core.lifecycle.consumers import LetterState, letter_of_delivery
 from outbox_core.lifecycle.observers import forbid_in_observer
@@ -37,8 +37,8 @@ from outbox_core.store import TenantStore
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.dead_letters import DeadLetter, LetterGroup, LetterPosition
-    from outbox_core.effects.operator_request import OperatorRequest
+    from outbox_core.admin.dead_letters import DeadLetter, LetterGroup, LetterPosition
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.consumers import DeliveryLetter
     from outbox_core.lifecycle.store import LifecycleStore

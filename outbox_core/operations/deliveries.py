@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
 from outbox_core.common.ids import ALL_TENANTS, require_id
-from outbox_core.effects.endpoints import endpoint_key
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.pauses import PauseKind
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.pauses.scopes import PauseKind
+from outbox_core.events.endpoints import endpoint_key
 from outbox_core.events.subscriptions import require_readable
 from outbox_core.operations.tasks.model import StoredTask, stored_task
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.effects.outcomes import RunRecord
-    from outbox_core.effects.pauses import Pause, Scope
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.outcomes import RunRecord
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.pauses.scopes import Pause, Scope
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.store import Store
 

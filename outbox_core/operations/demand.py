@@ -6,8 +6,8 @@ import math
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.quotas import Quota
-from outbox_core.effects.stored_queues import limiter_key, queue_label
+from outbox_core.engine.limits.quotas import Quota
+from outbox_core.engine.model.stored_queues import limiter_key, queue_label
 from outbox_core.operations.limits.reading import declared_quotas
 from outbox_core.telemetry.task_runs import By, Series
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import QueueDemand, Store
     from outbox_core.telemetry.metrics import Overview

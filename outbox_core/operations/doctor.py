@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import Finding, subjects_of
 from outbox_core.common.ids import TASKS
-from outbox_core.effects.stored_queues import broker_queue
-from outbox_core.effects.workers import Service
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.workers import Service
 from outbox_core.errors import AccessDeniedError, OutboxError, UnreachableError
 from outbox_core.events.declaring import IN_USE, earlier_workers, hindrance
 from outbox_core.events.shared import shared_subscriptions
@@ -53,8 +53,8 @@ from outbox_core.telemetry.meters import Alarm
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.workers import Worker
-    from outbox_core.effects.write_refusals import WriteRefusal
+    from outbox_core.admin.write_refusals import WriteRefusal
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.tasks.registry import Dependencies

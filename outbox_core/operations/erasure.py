@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.remains import Remains
 from outbox_core.common.ids import require_id
-from outbox_core.effects.remains import Remains
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.leftovers import Leftovers
@@ -16,7 +16,7 @@ from outbox_core.stores.mongo.tenant_data import naming
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.effects.operator_request import OperatorRequest
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.store import TenantData

@@ -8,13 +8,13 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.check_catalogue import Check
-from outbox_core.effects.flow import BACKFILL_RANK
-from outbox_core.effects.matches import call_key_of
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.effects.pauses import holds
-from outbox_core.effects.states import State
+from outbox_core.engine.model.flow import BACKFILL_RANK
+from outbox_core.engine.model.matches import call_key_of
+from outbox_core.engine.model.outcomes import TransitionValues
+from outbox_core.engine.model.states import State
+from outbox_core.engine.pauses.scopes import holds
 from outbox_core.events.backfill import give_events
 from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.deliveries import Delivery, read_deliveries
@@ -39,7 +39,7 @@ from outbox_core.tasks.states import TaskState
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.retiring import Handover
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction

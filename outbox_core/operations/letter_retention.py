@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.dead_letters import LetterKind
+from outbox_core.admin.dead_letters import LetterKind
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:

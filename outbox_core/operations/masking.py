@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from outbox_core.common.redaction import redact_arguments, redact_text, redact_value, without_values
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.steps import DELIVER
-from outbox_core.effects.stored import EVENT_FIELDS, StoredEffect
-from outbox_core.effects.stored_entries import read_run_times
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.stored import EVENT_FIELDS, StoredEffect
+from outbox_core.engine.model.stored_entries import read_run_times
+from outbox_core.engine.workflows.steps import DELIVER
 from outbox_core.tasks.display import EMBEDDED, hidden_in_task, hides_arguments, json_text, parameters_of, read_error
 
 _HIDDEN = "(hidden)"

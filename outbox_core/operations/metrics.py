@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from outbox_core.effects.dead_letters import LetterKind
-from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.workers import only_default_queue
+from outbox_core.admin.dead_letters import LetterKind
+from outbox_core.engine.model.states import UNFINISHED, State
+from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.overview import with_figure
 from outbox_core.operations.task_families import task_families

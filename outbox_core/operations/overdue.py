@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import effect_label
 from outbox_core.common.payload import stored_time
-from outbox_core.effects.pauses import PauseKind
-from outbox_core.effects.states import State
-from outbox_core.effects.stored_queues import broker_queue, is_separate, limiter_key
-from outbox_core.effects.workers import default_queue
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue, is_separate, limiter_key
+from outbox_core.engine.model.workers import default_queue
+from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.check_results import MAX_LISTED, CheckResult
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.history import span
@@ -19,7 +19,7 @@ from outbox_core.operations.explain.obstacles import Fault, Unhindered, limit_us
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.overdue import OverdueEffects

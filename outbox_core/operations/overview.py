@@ -8,8 +8,8 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.stored_queues import queue_label
-from outbox_core.effects.workers import only_default_queue
+from outbox_core.engine.model.stored_queues import queue_label
+from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.demand import wanted_for_upkeep, wanted_processes
 from outbox_core.operations.schedules.reading import schedule_health

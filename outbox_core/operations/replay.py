@@ -6,17 +6,17 @@ import logging
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar, cast
 
+from outbox_core.admin.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.common.ids import TASKS, dead_event_key, join_key
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
-from outbox_core.effects.ending import calls_after_operator, revoking
-from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.outcomes import DISCARDED
-from outbox_core.effects.reruns import Rerun
-from outbox_core.effects.revocations import applies
-from outbox_core.effects.runnable import is_stored_call_expired
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.outcomes import DISCARDED
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.run.revocations import applies
+from outbox_core.engine.run.runnable import is_stored_call_expired
+from outbox_core.engine.workflows.ending import calls_after_operator, revoking
+from outbox_core.engine.workflows.reruns import Rerun
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Tombstone, Undecodable
@@ -24,9 +24,9 @@ from outbox_core.events.model import Event, Tombstone, Undecodable
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from outbox_core.admin.dead_letters import DeadLetter
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import DeadLetter
-    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.store import LifecycleStore
     from outbox_core.store import TenantStore

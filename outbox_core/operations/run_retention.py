@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.run_records import StoredRun
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store

@@ -8,7 +8,7 @@ from itertools import combinations
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import LIBRARY_PREFIXES, TASKS, join_key
-from outbox_core.effects.workers import service_has_task
+from outbox_core.engine.model.workers import service_has_task
 from outbox_core.errors import DefinitiveError
 from outbox_core.events.declaring import IN_USE
 from outbox_core.events.retiring import service_of_declaration
@@ -24,7 +24,7 @@ from outbox_core.tasks.states import TaskState
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
 
-    from outbox_core.effects.workers import Service, Worker
+    from outbox_core.engine.model.workers import Service, Worker
     from outbox_core.store import Store
     from outbox_core.tasks.periodic.stored import Definition
 

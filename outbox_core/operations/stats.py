@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.states import LIVE
-from outbox_core.effects.stored import NEVER_DUE
+from outbox_core.engine.model.states import LIVE
+from outbox_core.engine.model.stored import NEVER_DUE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

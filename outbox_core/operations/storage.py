@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
-from outbox_core.stores.codec.effects import EFFECTS, RUNS
+from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.stores.mongo.storage import EVENTS
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.utils import floatToGoString
 
-from outbox_core.effects.states import State
+from outbox_core.engine.model.states import State
 from outbox_core.tasks.states import STORED_STATES, TaskState
 from outbox_core.telemetry.task_runs import By
 

@@ -22,7 +22,7 @@ from cloudevents.core.v1.event import OPTIONAL_ATTRIBUTES, REQUIRED_ATTRIBUTES, 
 from pydantic_core import from_json
 
 from outbox_core.common.limits import whole_milliseconds
-from outbox_core.effects.model import CLOUDEVENTS, Attributes, Snapshot
+from outbox_core.engine.model.effect import CLOUDEVENTS, Attributes, Snapshot
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import check_event
 from outbox_core.events.model import NewEvent

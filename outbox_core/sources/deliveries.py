@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.model import BOARD, FORGE, Snapshot
+from outbox_core.engine.model.effect import BOARD, FORGE, Snapshot
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:

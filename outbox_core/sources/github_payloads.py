@@ -15,7 +15,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from outbox_core.boards.model import CardChange
 from outbox_core.common.ids import fitting_id
 from outbox_core.common.limits import whole_milliseconds
-from outbox_core.effects.model import DELETION_ACTIONS, Snapshot
+from outbox_core.engine.model.effect import DELETION_ACTIONS, Snapshot
 from outbox_core.errors import InvalidInputError
 from outbox_core.sources.deliveries import CARD_KINDS, Delivery
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.boards.changes import LifecycleRecorder, as_deleted, snapshot_after, stored_card
 from outbox_core.boards.model import apply_change
-from outbox_core.effects.model import Attributes, Snapshot
+from outbox_core.engine.model.effect import Attributes, Snapshot
 from outbox_core.events.model import NewEvent
 from outbox_core.events.transaction import run_once
 

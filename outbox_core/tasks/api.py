@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 from outbox_core.base import OutboxBase
 from outbox_core.common.ids import as_id
 from outbox_core.common.reused_ids import failing_last
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.running import assigned, current_transaction
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.errors import (
     ConfigurationError,
     InvalidInputError,
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.common.ids import Id
-    from outbox_core.effects.model import Revoked
+    from outbox_core.engine.model.effect import Revoked
     from outbox_core.tasks.sending.block import Work
 
 

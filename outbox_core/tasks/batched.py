@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import Retry
 
-from outbox_core.effects.batches import BatchCall, Fails, Retries, Succeeds
-from outbox_core.effects.running import assigned
+from outbox_core.engine.model.batches import BatchCall, Fails, Retries, Succeeds
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.effects.batches import Mark
+    from outbox_core.engine.model.batches import Mark
 
 instead_of_function: ContextVar[tuple[Any, Callable[[Callable[..., Any]], object]] | None] = ContextVar(
     "outbox_instead_of_function", default=None

@@ -37,7 +37,22 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.ids import task_bot_id, task_key
 from outbox_core.common.limits import DONE_TTL, RUN_TTL, SHORTEST_RETENTION
-from outbox_core.effects.chords import (
+from outbox_core.engine.keys.staged import RELAY
+from outbox_core.engine.model.chunks import Chunk, is_large, unpacked
+from outbox_core.engine.model.effect import (
+    ACCUMULATE,
+    FAIL_CANVAS,
+    MAP,
+    PUBLISH,
+    STARMAP,
+    STORE_CALLS,
+    NewTask,
+    id_taken,
+)
+from outbox_core.engine.model.outcomes import CANCELLED, DropReason
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.run.running import assigned
+from outbox_core.engine.workflows.chords import (
     CHECK,
     END,
     ChordEnded,
@@ -47,8 +62,7 @@ from outbox_core.effects.chords import (
     ending_call,
     task_ids,
 )
-from outbox_core.effects.chunks import Chunk, is_large, unpacked
-from outbox_core.effects.ending import (
+from outbox_core.engine.workflows.ending import (
     CLOSE_REPLACED,
     END_REPLACED,
     FORGET_RESULTS,
@@ -59,13 +73,8 @@ from outbox_core.effects.ending import (
     WRITE_RESULT,
     storing_revoked,
 )
-from outbox_core.effects.model import ACCUMULATE, FAIL_CANVAS, MAP, PUBLISH, STARMAP, STORE_CALLS, NewTask, id_taken
-from outbox_core.effects.outcomes import CANCELLED, DropReason
-from outbox_core.effects.running import assigned
-from outbox_core.effects.staged import RELAY
-from outbox_core.effects.steps import DELIVER, Signal
-from outbox_core.effects.stored_queues import broker_queue
-from outbox_core.effects.unread import report_unread_signals
+from outbox_core.engine.workflows.steps import DELIVER, Signal
+from outbox_core.engine.workflows.unread import report_unread_signals
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import EXACT_ERROR
 from outbox_core.tasks.canvas.batches import held_calls
@@ -99,7 +108,7 @@ from outbox_core.telemetry.meters import Alarm
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.effects.chords import Chord, ChordHead, Part, Shape
+    from outbox_core.engine.workflows.chords import Chord, ChordHead, Part, Shape
     from outbox_core.store import TenantStore
     from outbox_core.tasks.current import CurrentAttempt
     from outbox_core.tasks.running.claimed import ClaimedTask
@@ -230,7 +239,7 @@ def _queue_of_other_service(task: _OwnTask, chord: Chord, body: Any) -> str:
         member_ids = [task_key(run.effect.tenant_id, task_id) for task_id in islice(task_ids(chord.shape), 1)]
         members = run.store.effects.stored(member_ids).values()
         unknown.update(member.name for member in members if run.runtime.tasks.get(member.name) is None)
-    from outbox_core.effects.workers import queue_of_service_with  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.engine.model.workers import queue_of_service_with  # noqa: PLC0415 - a sender does not need it
 
     return queue_of_service_with(others, unknown)
 

@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from outbox_core.effects.chords import ChordMember
-    from outbox_core.effects.chunks import Chunk
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.steps import StoredStep
+    from outbox_core.engine.model.chunks import Chunk
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.workflows.chords import ChordMember
+    from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
 
 

@@ -9,9 +9,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.places import Place
-    from outbox_core.effects.states import State
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.states import State
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.workflows.places import Place
 
 
 class TaskData(Protocol):

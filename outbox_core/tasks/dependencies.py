@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.common.user_code import is_async
-from outbox_core.effects.batches import Batch
-from outbox_core.effects.quotas import Limit
+from outbox_core.engine.limits.quotas import Limit
+from outbox_core.engine.model.batches import Batch
 from outbox_core.tasks.registry import Dependencies
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.sending.selection import durable_names, unused_patterns

@@ -7,14 +7,14 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.redaction import hidden_values, redact, redact_value, without_values
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.states import SUSPEND
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.states import SUSPEND
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
 
 
 BASE64 = "base64:"

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.call_messages import ENCODED
-from outbox_core.effects.chunks import LARGE, MOVED_BYTES, OUTLINED_ARGS
-from outbox_core.effects.model import DISCARDED_CALL
+from outbox_core.engine.model.call_messages import ENCODED
+from outbox_core.engine.model.chunks import LARGE, MOVED_BYTES, OUTLINED_ARGS
+from outbox_core.engine.model.effect import DISCARDED_CALL
 from outbox_core.tasks.display import EMBEDDED, PARAMETERS
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from celery.utils.imports import symbol_by_name
 from kombu import serialization
 from kombu.utils import json
 
-from outbox_core.effects.running import assigned
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import ConfigurationError, StrictModeError
 from outbox_core.tasks.current import current_inline_call
 from outbox_core.tasks.waits import WatchedSocket

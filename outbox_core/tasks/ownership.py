@@ -10,18 +10,18 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_bot_id, task_key
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.ending import STORE_RESULT, STORE_REVOKED, WRITE_RESULT
-from outbox_core.effects.model import ACCUMULATE, DISCARDED_CALL, FAIL_CANVAS, MAP, PUBLISH, STARMAP
-from outbox_core.effects.places import Place, stored_place
-from outbox_core.effects.stored_queues import broker_queue
-from outbox_core.effects.workers import belongs_to_sender, queue_of_service_with
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.effect import ACCUMULATE, DISCARDED_CALL, FAIL_CANVAS, MAP, PUBLISH, STARMAP
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.workers import belongs_to_sender, queue_of_service_with
+from outbox_core.engine.workflows.ending import STORE_RESULT, STORE_REVOKED, WRITE_RESULT
+from outbox_core.engine.workflows.places import Place, stored_place
 from outbox_core.tasks.sql.merged import COPY_RESULT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.effects.model import Effect, StoredCall
+    from outbox_core.engine.model.effect import Effect, StoredCall
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 

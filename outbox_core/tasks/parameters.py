@@ -8,8 +8,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.workers import CODE_FIELDS
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.workers import CODE_FIELDS
 from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.display import PARAMETERS
 
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.common.system import Clock
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.workers import WorkerStore
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.workers import WorkerStore
     from outbox_core.tasks.registry import Tasks
 
 _REPORTS_KEPT_S = 5.0

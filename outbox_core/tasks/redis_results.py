@@ -20,8 +20,8 @@ from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
 from outbox_core.common.process import PerProcess
-from outbox_core.effects.ending import WRITE_RESULT
-from outbox_core.effects.running import assigned, current_tenant
+from outbox_core.engine.run.running import assigned, current_tenant
+from outbox_core.engine.workflows.ending import WRITE_RESULT
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.canvas.collecting import canvas_of
 from outbox_core.tasks.current import current_attempt

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from outbox_core.runtime import EngineTask, EngineTasks
+from outbox_core.engine.runtime import EngineTask, EngineTasks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import timedelta
 
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.events.subscriptions import Route, Subscription
 
 

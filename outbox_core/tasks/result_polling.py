@@ -16,8 +16,8 @@ from outbox_core.common.process import PerProcess
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.stored_values import StoredValue
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.store import ResultStore
 
 

@@ -24,13 +24,13 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import as_id, join_key, require_id
 from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
-from outbox_core.effects.chunks import is_large, split
-from outbox_core.effects.ending import STORE_RESULT
-from outbox_core.effects.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
-from outbox_core.effects.running import current_tenant
-from outbox_core.effects.states import State
-from outbox_core.effects.stored_queues import broker_queue
-from outbox_core.effects.unique import receipt_key
+from outbox_core.engine.keys.unique import receipt_key
+from outbox_core.engine.model.chunks import is_large, split
+from outbox_core.engine.model.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.run.running import current_tenant
+from outbox_core.engine.workflows.ending import STORE_RESULT
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.display import BASE64
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
     from concurrent.futures import Future
 
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.stored_values import StoredValue
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.store import ResultStore
     from outbox_core.tasks.current import CurrentAttempt
 

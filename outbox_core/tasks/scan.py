@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.states import State
+from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.states import State
 from outbox_core.tasks.states import STORED_STATES, TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
 
 
 MATCH = "match"

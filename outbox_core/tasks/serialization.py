@@ -15,8 +15,8 @@ from outbox_core.common.ids import is_object_id, split_key
 from outbox_core.common.limits import EVENT_BYTES_CEILING, MAX_CALL_BYTES, MAX_CANVAS_BYTES
 from outbox_core.common.payload import json_bytes
 from outbox_core.common.redaction import MAX_ARGUMENT_DEPTH
-from outbox_core.effects.call_messages import ENCODED
-from outbox_core.effects.chunks import LARGE, Encoded, is_large, joined, listed_chunks, split, without_moved
+from outbox_core.engine.model.call_messages import ENCODED
+from outbox_core.engine.model.chunks import LARGE, Encoded, is_large, joined, listed_chunks, split, without_moved
 from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.tasks.display import EMBEDDED, WITHOUT_CANVAS
 from outbox_core.tasks.internals import has_kombus_json

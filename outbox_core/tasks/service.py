@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from celery.utils.functional import maybe_list
 
-from outbox_core.effects.workers import Service
+from outbox_core.engine.model.workers import Service
 from outbox_core.tasks.periodic.stored import digest
 from outbox_core.tasks.sending.routing import default_queue_of
 

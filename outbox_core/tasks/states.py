@@ -5,13 +5,13 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, RAISED, DropReason
-from outbox_core.effects.states import State
+from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED, DropReason
+from outbox_core.engine.model.states import State
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
 
 
 class TaskState(StrEnum):

@@ -17,15 +17,15 @@ from celery.app.task import Context
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in, task_bot_id
 from outbox_core.common.user_code import is_async, positional_parameters, signature_of
-from outbox_core.effects.batches import Batch
-from outbox_core.effects.cancellation import current_check
-from outbox_core.effects.coroutines import run_coroutine
-from outbox_core.effects.event_loop import in_event_loop
-from outbox_core.effects.flow import NO_FLOW, Flow
-from outbox_core.effects.holds import HoldTime, hold_limit, no_limit
-from outbox_core.effects.quotas import Limit, is_no_rate
-from outbox_core.effects.replaying import is_replaying
-from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
+from outbox_core.engine.limits.holds import HoldTime, hold_limit, no_limit
+from outbox_core.engine.limits.quotas import Limit, is_no_rate
+from outbox_core.engine.model.batches import Batch
+from outbox_core.engine.model.flow import NO_FLOW, Flow
+from outbox_core.engine.run.cancellation import current_check
+from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.event_loop import in_event_loop
+from outbox_core.engine.run.replaying import is_replaying
+from outbox_core.engine.run.running import acting_for, assigned, current_tenant, current_transaction
 from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.settings import parse_task_retention

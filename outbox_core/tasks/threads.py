@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import current_task
 
-from outbox_core.effects.cancellation import current_check
+from outbox_core.engine.run.cancellation import current_check
 from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:

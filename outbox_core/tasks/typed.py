@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from pydantic import BaseModel
 
-    from outbox_core.effects.batches import Batch
+    from outbox_core.engine.model.batches import Batch
     from outbox_core.tasks.protocols import AsyncTaskSteps, TypedTask
 
 _P = ParamSpec("_P")

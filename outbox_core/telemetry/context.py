@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from outbox_core.effects.model import Effect
+    from outbox_core.engine.model.effect import Effect
 
 
 _NOTHING: Mapping[str, str] = MappingProxyType({})

@@ -12,8 +12,8 @@ from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
     from outbox_core.common.checks import Finding
-    from outbox_core.effects.model import Effect
-    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.outcomes import Settlement
     from outbox_core.telemetry.task_runs import Timing
 
 

@@ -19,8 +19,8 @@ from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from outbox_core.common.process import PerProcess
-from outbox_core.effects.causes import only_cause
-from outbox_core.effects.outcomes import bounded
+from outbox_core.engine.model.causes import only_cause
+from outbox_core.engine.model.outcomes import bounded
 from outbox_core.errors import ConfigurationError, RetryLater
 from outbox_core.telemetry.context import LogThrottle, Spans
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace.export import SpanExporter
     from opentelemetry.trace import SpanContext, TracerProvider
 
-    from outbox_core.effects.model import Effect
+    from outbox_core.engine.model.effect import Effect
     from outbox_core.telemetry.context import Traced
 
 _T = TypeVar("_T")

@@ -10,9 +10,9 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.effects.outcomes import ENQUEUED, DropReason, bounded
-from outbox_core.effects.states import DONE
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.outcomes import ENQUEUED, DropReason, bounded
+from outbox_core.engine.model.states import DONE
+from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.errors import OutboxError, UnreachableError
 from outbox_core.telemetry.context import LogThrottle
 from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST, Alarm, Count, Failure, Meters, Raised
@@ -20,8 +20,8 @@ from outbox_core.telemetry.task_runs import MAX_SERIES, By, Runs, Series
 
 if TYPE_CHECKING:
     from outbox_core.common.system import Clock
-    from outbox_core.effects.model import Effect
-    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.outcomes import Settlement
     from outbox_core.telemetry.metrics import MetricsStore
     from outbox_core.telemetry.task_runs import Timing
 

@@ -23,8 +23,8 @@ import httpx
 from standardwebhooks import Webhook
 
 from outbox_core.common.limits import http_date
-from outbox_core.effects.endpoints import EndpointGoneError
 from outbox_core.errors import DefinitiveError, OutboxError, RetryLater
+from outbox_core.events.endpoints import EndpointGoneError
 from outbox_core.webhook.connections import Proxy, TimedBackend, TunnelBackend, resolved_by, ssl_context
 
 if TYPE_CHECKING:

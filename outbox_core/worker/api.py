@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
+from outbox_core.admin.retention import MAX_QUEUED, Pass, prune_events
 from outbox_core.common.ids import ALL_TENANTS, is_id, require_id
-from outbox_core.effects.hints import NoHints
-from outbox_core.effects.retention import MAX_QUEUED, Pass, prune_events
+from outbox_core.engine.model.hints import NoHints
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.handlers import observers
 from outbox_core.telemetry.context import bound
@@ -18,12 +18,12 @@ from outbox_core.wiring import Wiring
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from outbox_core.engine.run.slice import SliceReport
     from outbox_core.events.drain import DrainReport
     from outbox_core.feature_runtime import Runtime
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.store import LifecycleDatabase
     from outbox_core.store import Store, TenantStore
-    from outbox_core.worker.slice import SliceReport
 
 _logger = logging.getLogger("outbox.bootstrap")
 _T = TypeVar("_T")
@@ -61,7 +61,7 @@ class WorkerMethods(Wiring):
     def drain_tenant(self, tenant: object, token: object = None) -> DrainReport | None:
         """Drain one tenant for about SLICE_TIME. Returns None if it is paused or an argument is invalid."""
         from outbox_core.events.drain import drain_tenant
-        from outbox_core.events.staged import relay_tenant
+        from outbox_core.events.staged_events import relay_tenant
 
         def work(store: TenantStore, runtime: Runtime) -> DrainReport | None:
             if self._has_relay:
@@ -72,9 +72,9 @@ class WorkerMethods(Wiring):
 
     def run_slice(self, tenant: object, token: object = None, queue: str = "") -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
-        from outbox_core.effects.admission import Admission
-        from outbox_core.tasks.sending.staged import unblock_and_relay
-        from outbox_core.worker.slice import run_slice
+        from outbox_core.engine.limits.admission import Admission
+        from outbox_core.engine.run.slice import run_slice
+        from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 
         def work(store: TenantStore, runtime: Runtime) -> SliceReport | None:
             if self._has_relay:

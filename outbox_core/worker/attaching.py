@@ -5,21 +5,21 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.events.endpoint_gate import Endpoints
 from outbox_core.events.leaving import LeavingGate
 from outbox_core.events.versions import declared_by
 from outbox_core.tasks.registry import handlers_of
-from outbox_core.worker.dispatch.endpoints import Endpoints
-from outbox_core.worker.dispatch.staged import StagedRelay
 from outbox_core.worker.draining.direct import DirectLaunches
 from outbox_core.worker.draining.drainer import Drainer
+from outbox_core.worker.upkeep.staged_relay import StagedRelay
 
 if TYPE_CHECKING:
+    from outbox_core.engine.dispatch.dispatcher import Dispatcher
+    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.store.finding import WorkFinder
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.tasks.registry import Tasks
-    from outbox_core.worker.dispatcher import Dispatcher
-    from outbox_core.worker.pool import Pool
 
 
 class Features:

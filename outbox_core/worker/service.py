@@ -6,8 +6,14 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.model import DueEffect
-from outbox_core.effects.workers import RECORD_INTERVAL
+from outbox_core.engine.dispatch.dispatcher import Dispatcher
+from outbox_core.engine.dispatch.loop import Loop
+from outbox_core.engine.dispatch.messages import PermitFreed
+from outbox_core.engine.dispatch.pacing import Spacing
+from outbox_core.engine.dispatch.watcher import Watcher
+from outbox_core.engine.model.effect import DueEffect
+from outbox_core.engine.model.workers import RECORD_INTERVAL
+from outbox_core.engine.store.announcing import Inserted, Watched
 from outbox_core.errors import OutboxError
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
@@ -15,14 +21,8 @@ from outbox_core.operations.letter_retention import discard_old_letters
 from outbox_core.operations.limits.stale import stale_overrides
 from outbox_core.operations.run_retention import REVIEW_INTERVAL, review_runs
 from outbox_core.operations.tasks.data import Retention
-from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
 from outbox_core.worker.attaching import Features, describe_tasks
-from outbox_core.worker.dispatch.messages import PermitFreed
-from outbox_core.worker.dispatch.watcher import Watcher
-from outbox_core.worker.dispatcher import Dispatcher
-from outbox_core.worker.loop import Loop
-from outbox_core.worker.pacing import Spacing
 from outbox_core.worker.upkeep.consumer_polls import ConsumerPolls
 from outbox_core.worker.upkeep.receipts import review_receipts
 from outbox_core.worker.upkeep.relaying import Relaying
@@ -34,15 +34,15 @@ from outbox_core.worker.upkeep.ticks import unblock_tenants
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.effects.controls import Override
-    from outbox_core.effects.retention import Pass
-    from outbox_core.effects.staged import StagedKey
+    from outbox_core.admin.retention import Pass
+    from outbox_core.engine.dispatch.mailbox import Mailbox
+    from outbox_core.engine.dispatch.peers import Peers
+    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.keys.staged import StagedKey
+    from outbox_core.engine.limits.controls import Override
+    from outbox_core.engine.store.finding import WorkFinder
     from outbox_core.outbox import Outbox
-    from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.tasks.periodic.firing import Entries
-    from outbox_core.worker.dispatch.peers import Peers
-    from outbox_core.worker.mailbox import Mailbox
-    from outbox_core.worker.pool import Pool
 
 
 _CLOSE_S = 60.0

@@ -19,7 +19,7 @@ from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from outbox_core.dev import Process, Supervisor
-from outbox_core.effects.outcomes import DELIVERED
+from outbox_core.engine.model.outcomes import DELIVERED
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Match, Subscription
 from outbox_core.outbox import Outbox

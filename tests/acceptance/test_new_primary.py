@@ -11,8 +11,8 @@ import pytest
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.limits import Limits
-from outbox_core.effects.model import NewTask, Unique
-from outbox_core.effects.steps import Signal
+from outbox_core.engine.model.effect import NewTask, Unique
+from outbox_core.engine.workflows.steps import Signal
 from outbox_core.errors import TransientError
 from outbox_core.stores.mongo.client import connect
 from outbox_core.tasks.steps.signalling import send_signal, undelivered_signals

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.effects.outcomes import DELIVERED
-from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.engine.model.outcomes import DELIVERED
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from tests.acceptance.stack import await_ticks, received
 from tests.waiting import wait_until
 

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.effects.leases import LeaseStore
-from outbox_core.effects.pause_store import PauseStore
+from outbox_core.admin.pause_store import PauseStore
+from outbox_core.engine.model.leases import LeaseStore
+from outbox_core.engine.store.announcing import Announcing
+from outbox_core.engine.store.finding import WorkFinder
+from outbox_core.engine.store.polling import Polling
 from outbox_core.events.following.store import EventFeed
 from outbox_core.store import Maintenance, ResultStore, Search, Store, TenantGroup
-from outbox_core.stores.mongo.announcing import Announcing
-from outbox_core.stores.mongo.finding import WorkFinder
-from outbox_core.stores.mongo.polling import Polling
 from outbox_core.telemetry.metrics import MetricsStore
 from tests.harness.faults import port_methods
 
@@ -31,9 +31,9 @@ NAMED_EDGES = {
     "outbox_core/dev/celery_programs.py",
     "outbox_core/dev/installer.py",
     "outbox_core/django/conf.py",
-    "outbox_core/effects/coroutines.py",
-    "outbox_core/effects/running.py",
-    "outbox_core/effects/write_queue.py",
+    "outbox_core/engine/run/coroutines.py",
+    "outbox_core/engine/run/running.py",
+    "outbox_core/engine/settle/write_queue.py",
     "outbox_core/events/batches.py",
     "outbox_core/events/following/follower.py",
     "outbox_core/events/following/shared_thread.py",
@@ -88,9 +88,9 @@ NAMED_EDGES = {
     "outbox_core/worker/celery/unacked.py",
     "outbox_core/worker/celery/unrecorded.py",
     "outbox_core/worker/lifecycle_consumer.py",
-    "outbox_core/worker/loop.py",
+    "outbox_core/engine/dispatch/loop.py",
     "outbox_core/worker/service.py",  # An error in the start of its threads ends the worker.
-    "outbox_core/worker/slice.py",
+    "outbox_core/engine/run/slice.py",
     "tasks/consumer.py",
 }
 """The files that may catch every exception, because they call foreign code or keep a thread running."""
@@ -104,8 +104,8 @@ READ_THE_DRIVERS_ERRORS = {
     "internals.py": "raises the error on which the driver drops its connections to a server",
     "inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
     "group.py": "a bulk error's count of moved cursors: a damaged one does not hold back the others",
-    "effects/settling.py": "as inserts: a run record that a newer claim has written",
-    "effects/combined.py": "a refused statement: separate commands then find out which, and why",
+    "engine/settle/writer.py": "as inserts: a run record that a newer claim has written",
+    "engine/settle/combined.py": "a refused statement: separate commands then find out which, and why",
     "maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
     "schema.py": "a collection, or a record of a step, that another process made meanwhile",
     "documents.py": "what does not decode becomes a ValueError, document by document",

@@ -31,7 +31,7 @@ VIOLATIONS = [
     ("layers", "outbox_core/unplaced.py", ""),
     ("effects-below-features", "outbox_core/effects/violation.py", "import outbox_core.events.model"),
     ("outbox-without-celery", "outbox_core/stores/violation.py", "import celery"),
-    ("outbox-without-celery", "outbox_core/worker/slice.py", "from kombu import Queue"),
+    ("outbox-without-celery", "outbox_core/engine/run/slice.py", "from kombu import Queue"),
     ("library-without-app", "outbox_core/dev/violation.py", "import redis"),
     ("library-without-app", "outbox_core/effects/violation.py", "def late():\n    import tasks"),
     ("library-without-app", "outbox_core/stores/violation.py", "import beat_schedule"),

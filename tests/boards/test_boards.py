@@ -17,7 +17,7 @@ from outbox_core.boards.api import Boards
 from outbox_core.boards.changes import ColumnChanged
 from outbox_core.boards.model import CardChange
 from outbox_core.common.limits import MAX_COLUMN_CARDS
-from outbox_core.effects.model import MACHINE_REASONS, STATE_DELETE, STATE_RENAME, WATCHDOG
+from outbox_core.engine.model.effect import MACHINE_REASONS, STATE_DELETE, STATE_RENAME, WATCHDOG
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,

@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing, contextmanager
 from celery import Celery
 
 from outbox_core import install
-from outbox_core.tasks.sending.staged import unblock_and_relay
+from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 
 
 class Services:

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core.cli import outbox as commands
-from outbox_core.effects.workers import WorkerReport
+from outbox_core.engine.model.workers import WorkerReport
 from tests.checks.named import services
 
 SECRET = "correct-horse"  # noqa: S105 - a test value

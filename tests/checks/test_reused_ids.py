@@ -8,9 +8,9 @@ from celery import group
 from pymongo import AsyncMongoClient, MongoClient
 
 from outbox_core import OutboxWarning, StrictModeError, install
-from outbox_core.effects.staged import RELAY, StagedKey
+from outbox_core.engine.keys.staged import RELAY, StagedKey
 from outbox_core.events.model import Event
-from outbox_core.tasks.sending.staged import relay_staged
+from outbox_core.tasks.sending.staged_calls import relay_staged
 from tests.tasks.conftest import app, flows, kit  # noqa: F401 - fixtures
 from tests.tasks.flows import Flows
 

@@ -6,7 +6,7 @@ import pytest
 from pymongo import InsertOne
 
 from outbox_core import Batch, OutboxWarning, StrictModeError
-from outbox_core.effects.flow import Flow
+from outbox_core.engine.model.flow import Flow
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest
 from tests.checks.installed import installed

@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core import InvalidInputError, Outbox
+from outbox_core.admin.dead_letters import REPAIRED
+from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.cli import outbox
-from outbox_core.effects.dead_letters import REPAIRED
-from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.audit.report import Repair

@@ -17,7 +17,7 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core.cli import outbox
-from outbox_core.effects.model import LAUNCH
+from outbox_core.engine.model.effect import LAUNCH
 from tests.harness.base import ACME
 from tests.harness.examples import dead_event, materialize
 from tests.harness.on_mongo import MongoHarness

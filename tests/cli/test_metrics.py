@@ -22,7 +22,7 @@ from outbox_core.cli import outbox
 from outbox_core.cli.monitoring import _registered
 from outbox_core.common.limits import Limits
 from outbox_core.dev import EmbeddedMongo
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
 from outbox_core.errors import TransientError
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.metrics import COUNTERS, Snapshots, families

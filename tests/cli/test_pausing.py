@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from click.testing import CliRunner
 
+from outbox_core.admin.pausing import pause_work
 from outbox_core.cli import outbox, pausing
 from outbox_core.common.limits import Limits
-from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.effects.pausing import pause_work
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription

@@ -12,7 +12,7 @@ from pydantic import SecretStr
 from outbox_core.common import redaction as secrecy
 from outbox_core.common.redaction import redact, register_secrets
 from outbox_core.common.terminal import report_error
-from outbox_core.effects.outcomes import bounded, bounded_error_class
+from outbox_core.engine.model.outcomes import bounded, bounded_error_class
 from outbox_core.errors import OutboxError
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings, load_settings, secrets_of

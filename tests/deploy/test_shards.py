@@ -12,10 +12,10 @@ from pymongo.errors import OperationFailure
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import MONGODB_BUILDS, cached_package, find_mongod
+from outbox_core.engine.store.polling import LimitReads
 from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo.abandoned import driver_info
 from outbox_core.stores.mongo.admin import SHARD_KEYS
-from outbox_core.stores.mongo.polling import LimitReads
 from tests.deploy.site import HOSTED
 from tests.stores.mongo.test_query_plans import profiled
 from tests.tasks.deployment import free_ports

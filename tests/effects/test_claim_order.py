@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_core.effects.order import candidate_limit, select_candidates
+from outbox_core.engine.model.order import candidate_limit, select_candidates
 
 
 @given(st.integers(0, 900), st.integers(1, 200), st.text(max_size=8), st.booleans())

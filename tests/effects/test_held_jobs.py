@@ -7,15 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.job import Result
-from outbox_core.effects.outcomes import Crashed, Delivered, Failed
+from outbox_core.engine.model.job import Result
+from outbox_core.engine.model.outcomes import Crashed, Delivered, Failed
+from outbox_core.engine.run.jobs import accept_claim, run_effect
+from outbox_core.engine.run.slice import run_slice
+from outbox_core.engine.settle.held import HeldJobs
+from outbox_core.engine.settle.settler import Settler
 from outbox_core.errors import TransientError
 from outbox_core.events.bots import Bot
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.dispatch.settler import Settler
-from outbox_core.worker.jobs import accept_claim, run_effect
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import subscription
 from tests.harness.faults import FaultyStore, When, transient_at
@@ -252,7 +252,7 @@ def test_successes_wait_longer_for_a_write_only_while_they_are_fewer_than_the_pr
 
 @pytest.mark.promise("T09")
 def test_a_claim_waits_for_a_crash_from_the_moment_that_its_process_is_free(harness, monkeypatch):
-    monkeypatch.setattr("outbox_core.worker.timings.CRASH_WAIT_S", 60)
+    monkeypatch.setattr("outbox_core.engine.dispatch.timings.CRASH_WAIT_S", 60)
     worker = Worker(harness, 2)
     settler = settler_of(worker, processes=1)
     take_result = worker.held.take_result

@@ -9,10 +9,10 @@ import pytest
 
 from outbox_core import ConfigurationError, InvalidInputError, Outbox, bot
 from outbox_core import handlers as bots
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.testing import OutboxTest
 from outbox_core.webhook import STANDARD_BACKOFF
-from outbox_core.worker.slice import run_slice
 from outbox_core.worker.upkeep.ticks import dispatch_slices
 from tests.effects.world import first_letter
 from tests.harness.workers import report

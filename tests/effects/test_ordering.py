@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import DefinitiveError, InvalidInputError
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import OrderingKey
 from tests.effects.world import World, first_letter
 
 pytestmark = pytest.mark.promise("F03")

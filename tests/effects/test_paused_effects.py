@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.admin.pausing import pause_work, resume_work
 from outbox_core.boards.model import Card
-from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.effects.pausing import pause_work, resume_work
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import TransientError
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.slice import run_slice
 from outbox_core.worker.upkeep.ticks import dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import materialize, said, subscription

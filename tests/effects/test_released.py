@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain_whole, rows_of

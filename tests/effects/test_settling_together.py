@@ -2,11 +2,11 @@
 
 import pytest
 
-from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.job import Result
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.outcomes import Delivered
-from outbox_core.worker.jobs import new_job
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.job import Result
+from outbox_core.engine.model.outcomes import Delivered
+from outbox_core.engine.run.jobs import new_job
+from outbox_core.engine.settle.held import HeldJobs
 
 pytestmark = pytest.mark.promise("E26", "E57")
 

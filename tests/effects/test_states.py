@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.common.limits import MAX_ERROR_CHARS, MAX_ERROR_CLASS_CHARS, Limits
-from outbox_core.effects import states as lifecycle
-from outbox_core.effects.model import Effect
-from outbox_core.effects.outcomes import (
+from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.effect import Effect
+from outbox_core.engine.model.outcomes import (
     DELIVERED,
     Delivered,
     Dropped,
@@ -27,7 +27,7 @@ from outbox_core.effects.outcomes import (
     bounded,
     settlement,
 )
-from outbox_core.effects.states import EDGES, LIVE, Attempts, Edge, Fence, Flag, Guard, NotBefore, State
+from outbox_core.engine.model.states import EDGES, LIVE, Attempts, Edge, Fence, Flag, Guard, NotBefore, State
 from tests.harness.examples import attributes
 
 if TYPE_CHECKING:

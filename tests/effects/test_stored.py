@@ -8,10 +8,10 @@ import pytest
 from bson import ObjectId
 
 import outbox_core
-from outbox_core.effects.model import NewTask, Origin
-from outbox_core.effects.stored import StoredEffect
-from outbox_core.effects.stored_entries import HistoryEntry, SignalEntry, StepEntry
-from outbox_core.stores.codec.effects import task_document
+from outbox_core.engine.model.effect import NewTask, Origin
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.stored_entries import HistoryEntry, SignalEntry, StepEntry
+from outbox_core.engine.store.effects_codec import task_document
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 DAMAGE = [None, "x", 7, True, float("nan"), b"x", NOW, [], [None, 7, [7]], {}, {"0": 7, "1": {"children": 7}}]
@@ -100,5 +100,5 @@ def test_outside_the_stores_the_document_is_used_only_to_output_all_fields():
     package = Path(outbox_core.__file__).parent
     paths = [path for path in package.rglob("*.py") if ".document" in path.read_text() and reads_document(path)]
     users = {path.relative_to(package).as_posix() for path in paths if not path.is_relative_to(package / "stores")}
-    readers = {"effects/stored.py", "effects/stored_entries.py"}
+    readers = {"engine/model/stored.py", "engine/model/stored_entries.py"}
     assert users - readers == {"cli/effects.py", "operations/listing.py", "operations/masking.py"}

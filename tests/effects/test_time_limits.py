@@ -12,10 +12,10 @@ import pytest
 
 from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.common.ids import join_key, projection_key
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import BotOverstayedError
 from outbox_core.events.bots import Bot
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import FaultyStore, transient_at

@@ -4,12 +4,12 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.effects.admission import Admission
-from outbox_core.effects.controls import Controls, Override
-from outbox_core.effects.flow import Flow
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.outcomes import Delivered, settlement
-from outbox_core.effects.quotas import Limit
+from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.controls import Controls, Override
+from outbox_core.engine.limits.quotas import Limit
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.model.outcomes import Delivered, settlement
 from outbox_core.events.bots import Bot
 from tests.harness.faults import Fault, FaultyStore, When
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.common.ids import join_key
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.telemetry.context import LogThrottle
 from outbox_core.telemetry.stored_meters import StoredMeters
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import attributes, event, new_effect, subscription
 from tests.simulation.play import append, drain_whole, run_whole

@@ -6,13 +6,13 @@ from functools import partial
 
 import pytest
 
-from outbox_core.effects.admission import Admission
-from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.refunds import refund
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.run.jobs import accept_claim
+from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.errors import TransientError
-from outbox_core.worker.jobs import accept_claim
-from outbox_core.worker.refunds import refund
 from tests.effects.world import LIMITED, use_limiter
 from tests.harness.faults import Fault, FaultyStore, When
 

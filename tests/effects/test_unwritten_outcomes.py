@@ -7,17 +7,17 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.effects import unwritten
-from outbox_core.effects.chords import Part, check_call
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.job import Result
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.outcomes import Delivered, Failed, Retried
-from outbox_core.effects.work_kind import WorkKind
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.job import Result
+from outbox_core.engine.model.outcomes import Delivered, Failed, Retried
+from outbox_core.engine.model.work_kind import WorkKind
+from outbox_core.engine.run.jobs import new_job
+from outbox_core.engine.settle import unwritten
+from outbox_core.engine.settle.held import HeldJobs
+from outbox_core.engine.store import claiming
+from outbox_core.engine.workflows.chords import Part, check_call
 from outbox_core.errors import WriteConflictError
-from outbox_core.stores.mongo.effects import claiming
-from outbox_core.worker.jobs import new_job
 from tests.harness.base import ACME, OTHER
 from tests.harness.faults import Fault, FaultyStore, When
 

@@ -1,11 +1,12 @@
 """One bot with flow options on either store, and workers that are driven step by step."""
 
-from outbox_core.effects.admission import Admission
-from outbox_core.effects.flow import Flow
-from outbox_core.effects.hints import unblock
-from outbox_core.effects.limits import Permit, PermitRequest
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.quotas import Quota
+from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.limiters import Permit, PermitRequest
+from outbox_core.engine.limits.quotas import Quota
+from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.model.hints import unblock
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.append import append_events, new_event
 from outbox_core.events.bots import Bot
 from outbox_core.events.drain import drain_tenant
@@ -13,7 +14,6 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain import explain
-from outbox_core.worker.slice import run_slice
 
 LIMITED = "#limit:work"
 

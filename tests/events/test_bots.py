@@ -133,7 +133,7 @@ def test_a_module_that_does_not_import_is_one_clear_line(text: str | None, said:
 def test_importing_the_package_or_its_domain_loads_no_driver_and_its_names_are_there_when_asked() -> None:
     program = """
 import sys
-import outbox_core, outbox_core.effects.model
+import outbox_core, outbox_core.engine.model.effect
 heavy = {"pymongo", "bson", "pydantic", "celery", "redis"} & set(sys.modules)
 assert not heavy, heavy
 from outbox_core import RetryLater, bot

@@ -12,11 +12,11 @@ import pytest
 
 from outbox_core.boards.model import Card
 from outbox_core.common.ids import join_key
-from outbox_core.effects.hints import NoHints
+from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import EventConflictError, InvalidInputError, TransientError
 from outbox_core.events.drain import Step, drain_tenant
 from outbox_core.events.subscribing import add_subscription, enable_subscription
-from outbox_core.worker.slice import run_slice
 from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import event, subscription

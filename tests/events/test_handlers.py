@@ -16,6 +16,7 @@ from outbox_core import DefinitiveError, InvalidInputError, Observer, Outbox, Re
 from outbox_core.boards.api import Boards
 from outbox_core.cli import outbox as cli
 from outbox_core.common.limits import MAX_TRACEBACK_CHARS
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot
@@ -24,7 +25,6 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.handlers import registry
 from outbox_core.lifecycle.consumers import Start
 from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.worker.slice import run_slice
 from tests.harness.examples import new_event, subscription
 from tests.waiting import wait_until
 

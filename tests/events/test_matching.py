@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_core.effects.model import MACHINE_REASONS
+from outbox_core.engine.model.effect import MACHINE_REASONS
 from outbox_core.events.subscriptions import Term, mismatch
 from tests.harness.examples import attributes, subscription
 

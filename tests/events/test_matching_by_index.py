@@ -17,7 +17,7 @@ from tests.harness.examples import attributes, subscription
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.model import Attributes
+    from outbox_core.engine.model.effect import Attributes
     from outbox_core.events.subscriptions import Subscription
 
 # Texts that are equal folded, beyond ASCII too, some of which are none of the others lowered; and the empty one.

@@ -10,9 +10,9 @@ import pytest
 
 from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.common.ids import join_key, projection_key
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import claim, subscription
 from tests.harness.faults import Fault, FaultyStore, When

@@ -9,7 +9,7 @@ import pytest
 from pymongo.collection import Collection
 
 from outbox_core import ConfigurationError, DefinitiveError, Outbox
-from outbox_core.effects.retention import Pass, prune_tenants
+from outbox_core.admin.retention import Pass, prune_tenants
 from outbox_core.events.append import append_events
 from outbox_core.operations.audit import audit_tenant
 from outbox_core.operations.explain import explain

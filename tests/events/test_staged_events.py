@@ -7,14 +7,14 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.effects.staged import EVENTS_KEY, StagedKey
+from outbox_core.engine.keys.staged import EVENTS_KEY, StagedKey
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events, new_event
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.model import Event, TenantEvent
-from outbox_core.events.staged import relay_tenant, staging_calls
+from outbox_core.events.staged_events import relay_tenant, staging_calls
 from outbox_core.events.transaction import run_in_transaction, store_events
-from outbox_core.tasks.sending.staged import relay_staged, unblock_and_relay
+from outbox_core.tasks.sending.staged_calls import relay_staged, unblock_and_relay
 from tests.harness.faults import Death, Fault, FaultyStore, When
 
 pytestmark = pytest.mark.promise("T27", "E53")

@@ -6,7 +6,7 @@ from dataclasses import fields
 
 import pytest
 
-from outbox_core.effects.model import Attributes, Snapshot
+from outbox_core.engine.model.effect import Attributes, Snapshot
 from outbox_core.stores.codec.base import StoredAttributes
 
 

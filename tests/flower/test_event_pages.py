@@ -3,7 +3,7 @@
 import html
 import re
 
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
 from outbox_core.operations.events import query
 from tests.flower.test_routes import BASIC, app, flower, form_of, loaded, submit  # noqa: F401 - fixtures
 from tests.operations.test_find_events import WAITING, stage

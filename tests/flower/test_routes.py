@@ -21,7 +21,7 @@ from tornado.web import create_signed_value
 
 from outbox_core import DefinitiveError, DurableTask, Match, install
 from outbox_core.common.limits import Limits
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.harness.lifecycle import begun, tell_many

@@ -11,9 +11,9 @@ from celery import chain
 from celery.schedules import crontab
 
 from outbox_core import DurableTask
-from outbox_core.effects.hints import unblock
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.workers import WorkerReport
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.hints import unblock
+from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.flower import display
 from outbox_core.tasks.canvas import batches
 from tests.flower.test_routes import (  # noqa: F401 - fixtures

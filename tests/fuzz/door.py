@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import SecretStr
 
-from outbox_core.effects.hints import NoHints
+from outbox_core.engine.model.hints import NoHints
 from outbox_core.errors import OutboxError
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.outbox import Outbox

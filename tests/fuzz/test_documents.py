@@ -15,12 +15,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pymongo.errors import WriteError
 
-from outbox_core.effects.chords import ChordStarted
-from outbox_core.effects.chunks import Chunk
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.model import NewTask, Unique
-from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.effects.states import State
+from outbox_core.engine.model.chunks import Chunk
+from outbox_core.engine.model.effect import NewTask, Unique
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.states import State
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.workflows.chords import ChordStarted
 from outbox_core.errors import OutboxError
 from outbox_core.lifecycle.consumers import Start
 from outbox_core.lifecycle.observers import Observer

@@ -6,10 +6,10 @@ import itertools
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects import states as lifecycle
-from outbox_core.effects.model import DEAD_EVENT, LAUNCH, Attributes, NewEffect, Snapshot
-from outbox_core.effects.operator_request import OperatorRequest
-from outbox_core.effects.outcomes import DELIVERED, RunRecord, Settlement
+from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, Attributes, NewEffect, Snapshot
+from outbox_core.engine.model.outcomes import DELIVERED, RunRecord, Settlement
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.subscriptions import Match, Subscription
 from tests.harness.base import ACME
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.model import Claim
-    from outbox_core.effects.states import Edge
-    from outbox_core.effects.store import EffectStore, Settled
+    from outbox_core.engine.model.effect import Claim
+    from outbox_core.engine.model.states import Edge
+    from outbox_core.engine.store.protocols import EffectStore, Settled
     from outbox_core.store import TenantStore
 
 _OPERATIONS = itertools.count(1)

@@ -9,11 +9,11 @@ from dataclasses import dataclass, fields, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.admin.pause_store import PauseStore
 from outbox_core.boards.model import BoardStore, CardStore
 from outbox_core.common.transactions import Transactions
-from outbox_core.effects.limits import LimiterStore
-from outbox_core.effects.pause_store import PauseStore
-from outbox_core.effects.store import EffectStore, EffectWriter
+from outbox_core.engine.limits.limiters import LimiterStore
+from outbox_core.engine.store.protocols import EffectStore, EffectWriter
 from outbox_core.errors import TransientError
 from outbox_core.events.data import EventData
 from outbox_core.events.schedules import ScheduleStore

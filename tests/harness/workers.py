@@ -1,6 +1,6 @@
 """A worker's report for tests."""
 
-from outbox_core.effects.workers import WorkerReport
+from outbox_core.engine.model.workers import WorkerReport
 
 
 def report(name="celery@one", **fields):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.effects.hints import NoHints
+from outbox_core.engine.model.hints import NoHints
 from outbox_core.lifecycle.consumers import Poll, Start
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.states import retry_delay

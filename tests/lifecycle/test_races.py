@@ -16,7 +16,7 @@ import pytest
 from outbox_core.boards.api import Boards
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
-from outbox_core.effects.hints import NoHints
+from outbox_core.engine.model.hints import NoHints
 from outbox_core.feature_runtime import LifecycleListeners, Runtime
 from outbox_core.lifecycle.consumers import Poll, Start
 from outbox_core.lifecycle.poll import observe_lifecycle

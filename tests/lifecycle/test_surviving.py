@@ -10,7 +10,7 @@ import pytest
 
 from outbox_core import LifecycleConsumer, Observer, Outbox, Start
 from outbox_core.common.limits import Limits
-from outbox_core.effects.running import current_tenant
+from outbox_core.engine.run.running import current_tenant
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.consumers import Poll
 from outbox_core.lifecycle.delivery import ConsumerPoll

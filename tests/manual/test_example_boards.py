@@ -13,7 +13,7 @@ import examples.bots
 import examples.projectors
 from outbox_core import Run
 from outbox_core.boards.projectors import Projection
-from outbox_core.effects.model import Attributes, Snapshot
+from outbox_core.engine.model.effect import Attributes, Snapshot
 from outbox_core.events.model import Event
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Match, Subscription

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from outbox_core.admin.dead_letters import DeadFilter, LetterKind, Settling
+from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.dead_letters import DeadFilter, LetterKind, Settling
-from outbox_core.effects.model import DEAD_EVENT
-from outbox_core.effects.operator_request import OperatorRequest
+from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.audit import NUMBERS, audit_tenant
@@ -29,7 +29,7 @@ from tests.simulation.play import append, drain, drain_whole, run_whole
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.administered import CreatedEffect
+    from outbox_core.admin.effects import CreatedEffect
     from outbox_core.operations.audit.report import AuditReport
     from tests.harness.base import Harness
 

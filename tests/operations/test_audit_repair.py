@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.admin.dead_letters import REPAIRED
+from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.ids import join_key
-from outbox_core.effects.dead_letters import REPAIRED
-from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.errors import TransientError, UnclearCommitError
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.audit import audit_tenant, repair_tenant

@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import ConfigurationError, Outbox, Start
+from outbox_core.admin.retention import Pass
 from outbox_core.common.limits import DONE_TTL, Limits
-from outbox_core.effects.retention import Pass
 from outbox_core.lifecycle.ticks import prune_audit
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.settings import Settings, load_settings

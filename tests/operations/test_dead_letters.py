@@ -9,9 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards.model import Card
-from outbox_core.common.ids import join_key
-from outbox_core.effects.dead_letters import (
+from outbox_core.admin.dead_letters import (
     DeadFilter,
     LetterGroup,
     LetterKind,
@@ -19,7 +17,10 @@ from outbox_core.effects.dead_letters import (
     Settling,
     delivery_letter_id,
 )
-from outbox_core.effects.operator_request import OperatorRequest
+from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.boards.model import Card
+from outbox_core.common.ids import join_key
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import (
     DefinitiveError,
     InvalidInputError,
@@ -38,7 +39,6 @@ from outbox_core.operations.dead_letters import (
     whole_letter,
 )
 from outbox_core.operations.replay import RateLimiter, rematch_event
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Fault, FaultyStore, When, transient_at, with_calls

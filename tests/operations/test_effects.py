@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import InvalidInputError, Outbox
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.states import State
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.states import State
 from outbox_core.operations import listing as timeline
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources

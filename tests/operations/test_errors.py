@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import InvalidInputError
-from outbox_core.effects.workers import WorkerReport
+from outbox_core.engine.model.workers import WorkerReport
 from tests.operations.test_find_tasks import DAY, OPERATOR, ids, outbox, outbox_on, put, row  # noqa: F401 - fixtures
 from tests.stores.mongo.test_query_plans import profiled
 

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.boards.model import Card
-from outbox_core.effects.operator_request import OperatorRequest
-from outbox_core.effects.pauses import Pause, PauseKind, Scope
+from outbox_core.engine.pauses.scopes import Pause, PauseKind, Scope
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import (
     CardNotFoundError,
     DefinitiveError,
@@ -32,7 +33,6 @@ from outbox_core.operations.explain.model import (
     MatchOutcome,
     SubscriptionExplanation,
 )
-from outbox_core.worker.slice import run_slice
 from tests.harness.examples import claim, subscription
 from tests.harness.faults import with_calls
 from tests.simulation.audited import EVENTS, OVERSIZED, lived

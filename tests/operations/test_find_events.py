@@ -10,7 +10,7 @@ from outbox_core import InvalidInputError, Match, OutboxWarning
 from outbox_core.events.append import new_event
 from outbox_core.events.matching import effects_for_event
 from outbox_core.events.model import Horizon
-from outbox_core.events.staged import staging_calls
+from outbox_core.events.staged_events import staging_calls
 from outbox_core.operations.doctor import Doctor
 from outbox_core.operations.events import query, reading
 from tests.tasks.conftest import app, cli, flows, kit  # noqa: F401 - fixtures

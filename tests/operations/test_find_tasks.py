@@ -6,10 +6,10 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import InvalidInputError, Outbox
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.store.effects_codec import task_document
 from outbox_core.errors import EffectNotFoundError
 from outbox_core.operations.tasks import query, reading
-from outbox_core.stores.codec.effects import task_document
 from outbox_core.tasks.states import TaskState
 from outbox_core.wiring import ProcessResources
 from tests.stores.mongo.test_query_plans import profiled

@@ -2,7 +2,7 @@
 
 from datetime import datetime, timedelta
 
-from outbox_core.effects.matches import call_id_of
+from outbox_core.engine.model.matches import call_id_of
 from tests.scale.shop import COPIED
 
 _SPACING = timedelta(milliseconds=10)

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.effects.model import STORE_CALLS, NewTask
+from outbox_core.engine.model.effect import STORE_CALLS, NewTask
 from outbox_core.operations.tasks.query import TaskQuery
 from outbox_core.stores.mongo.search import MongoSearch
 from outbox_core.tasks.scan import TaskScan

@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.append import append_events
 from outbox_core.events.drain import Step, drain_tenant
-from outbox_core.worker.slice import run_slice
 from tests.harness.examples import new_event
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from celery import chain, chord
 
 from outbox_core import Batch
 from outbox_core.common.limits import Limits
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
 from outbox_core.events.bots import Bot
 from outbox_core.operations.tasks.data import Retention
 from tests.harness.workers import report

@@ -12,8 +12,8 @@ from zlib import crc32
 
 import pytest
 
-from outbox_core.effects.limits import LimiterStore
-from outbox_core.effects.pause_store import PauseStore
+from outbox_core.admin.pause_store import PauseStore
+from outbox_core.engine.limits.limiters import LimiterStore
 from outbox_core.events.schedules import ScheduleStore
 from outbox_core.store import Maintenance, RetentionStore, TenantGroup
 from tests.harness.faults import PORTS, When, port_methods

@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_core.effects.repeats import RECEIPTS_OF
+from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.errors import TransientError
 from outbox_core.operations import handover
 from tests.simulation.workers.services import OPTIONS, simulated_site

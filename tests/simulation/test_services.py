@@ -4,9 +4,9 @@ import pytest
 from celery import Task, chain, chord
 
 from outbox_core import Batch
-from outbox_core.effects.ending import storing_revoked
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.steps import plain_message
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.workflows.ending import storing_revoked
+from outbox_core.engine.workflows.steps import plain_message
 from outbox_core.operations import handover
 from outbox_core.operations.metrics import exported
 from outbox_core.tasks.canvas.backend import DurableBackend

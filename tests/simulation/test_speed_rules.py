@@ -9,8 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from outbox_core.effects.model import DueEffect
-from outbox_core.worker.dispatch.claimer import Claimer
+from outbox_core.engine.dispatch.claimer import Claimer
+from outbox_core.engine.model.effect import DueEffect
 from tests.simulation.test_workers import interleave
 from tests.simulation.workers.loads import Calls, Figures, Load
 from tests.simulation.workers.server import Chances
@@ -19,7 +19,7 @@ from tests.tiers import seeds
 pytestmark = [pytest.mark.promise("E51"), pytest.mark.timeout(900)]
 
 DISPATCH = "outbox_core.worker.dispatch."
-TIMINGS = "outbox_core.worker.timings."
+TIMINGS = "outbox_core.engine.dispatch.timings."
 MEAN, LONGEST, COMMANDS, ANNOUNCEMENTS, WAKEUPS, POLLS = Figures._fields
 LEAST_LOSS = 1.1
 """Without its rule, a figure is at least this multiple of what it is with the rule."""
@@ -185,7 +185,7 @@ RULES = {
     "stored-as-claimed": Rule(DISPATCH + "claimer.Claimer.take_room", returning(0), CHAINS, MEAN),
     # Events
     "call-in-drain": Rule(DISPATCH + "direct.launch_in_drain", returning(), EVENTS, MEAN),
-    "grouped-drains": Rule("outbox_core.worker.pacing.Spacing.wait", returning(), MANY_EVENTS, COMMANDS),
+    "grouped-drains": Rule("outbox_core.engine.dispatch.pacing.Spacing.wait", returning(), MANY_EVENTS, COMMANDS),
     "several-drainers": Rule(
         DISPATCH + "drainer._MAX_DRAINERS",
         1,
@@ -219,11 +219,13 @@ RULES = {
     "no-gap-before-follow-ons": Rule(
         DISPATCH + "settler.Settler._write_after", with_a_gap, load(Calls(3, 0.001, 1, "chain"), round_trip_ms=1), MEAN
     ),
-    "combined-write": Rule("outbox_core.effects.combined.CombinedCommit.is_possible", returning(False), CHAINS, MEAN),
+    "combined-write": Rule(
+        "outbox_core.engine.settle.combined.CombinedCommit.is_possible", returning(False), CHAINS, MEAN
+    ),
     "call-with-suspension": Rule(
         "outbox_core.tasks.steps.stored.StoredStepLog._may_suspend_with", returning(False), STEPS, MEAN
     ),
-    "resumed-by-outcome": Rule("outbox_core.effects.combined.resuming_call", returning(), STEPS, MEAN),
+    "resumed-by-outcome": Rule("outbox_core.engine.settle.combined.resuming_call", returning(), STEPS, MEAN),
 }
 QUICK = {"stream", "claim-by-id", "claim-from-document", "overflow", "stored-as-claimed", "combined-write"}
 SEEDS = {"poll-gap": 6, "sampling": 3}

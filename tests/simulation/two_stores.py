@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from outbox_core.common.limits import Limits
-from outbox_core.effects.model import Claim
+from outbox_core.engine.model.effect import Claim
 from outbox_core.errors import EventConflictError, OutboxError
 from outbox_core.events.store import Allocation, Head
 from outbox_core.lifecycle.consumers import Consumer

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from outbox_core.common.limits import Limits
-from outbox_core.effects.model import CLOUDEVENTS
+from outbox_core.engine.model.effect import CLOUDEVENTS
 from outbox_core.errors import EventTooLargeError, InvalidInputError
 from outbox_core.events.model import NewEvent
 from outbox_core.events.subscriptions import Match, Subscription, mismatch

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from outbox_core.boards.model import Card, apply_change
-from outbox_core.effects.model import BOARD, FORGE
+from outbox_core.engine.model.effect import BOARD, FORGE
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ITEM_KINDS, Delivery, Ignored
 from outbox_core.sources.files import MAX_ERRORS, check_lines, read_lines

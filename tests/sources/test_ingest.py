@@ -14,8 +14,8 @@ import pytest
 from outbox_core.boards.model import Card
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
-from outbox_core.effects.hints import NoHints
-from outbox_core.effects.model import BOARD, FORGE
+from outbox_core.engine.model.effect import BOARD, FORGE
+from outbox_core.engine.model.hints import NoHints
 from outbox_core.errors import CardNotFoundError, ContentionError, DefinitiveError, InvalidInputError
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.model import Event

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from outbox_core.effects.model import Attributes, Snapshot
+from outbox_core.engine.model.effect import Attributes, Snapshot
 from outbox_core.events.subscribing import unmatchable_terms
 from outbox_core.events.subscriptions import Match, Subscription, mismatch
 

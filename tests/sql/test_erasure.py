@@ -8,9 +8,9 @@ from celery import Task, chord, group
 from click.testing import CliRunner
 
 from outbox_core import Batch, Match
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.cli import outbox as commands
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.running import acting_for
+from outbox_core.engine.run.running import acting_for
 from outbox_core.lifecycle.consumers import Start
 from outbox_core.operations.erasure import TenantErasure
 from outbox_core.tasks.periodic.firing import Entries, Firing

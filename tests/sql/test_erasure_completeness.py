@@ -8,9 +8,9 @@ import pytest
 from celery import Task, chord, group
 
 from outbox_core import Batch
-from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.effects.states import CRASHED, RECLAIM, RETRY
-from outbox_core.stores.codec.transitions import edge_update
+from outbox_core.engine.model.outcomes import TransitionValues
+from outbox_core.engine.model.states import CRASHED, RECLAIM, RETRY
+from outbox_core.engine.store.transitions_codec import edge_update
 from tests.harness.workers import report as worker_report
 from tests.sql.test_erasure import WHO, YES
 from tests.sql.test_erasure_remains import erase, ids_in, returns

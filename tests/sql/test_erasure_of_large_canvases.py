@@ -6,7 +6,7 @@ from secrets import token_hex
 import pytest
 from celery import chain, group
 
-from outbox_core.effects.model import STORE_CALLS
+from outbox_core.engine.model.effect import STORE_CALLS
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.tasks.canvas import batches
 from tests.sql.test_erasure import WHO

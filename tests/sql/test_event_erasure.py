@@ -7,8 +7,8 @@ import pytest
 from celery import chord, group
 
 from outbox_core import Batch, DefinitiveError, InvalidInputError, Match
-from outbox_core.effects.flow import Flow
-from outbox_core.effects.model import LAUNCH, NewEffect
+from outbox_core.engine.model.effect import LAUNCH, NewEffect
+from outbox_core.engine.model.flow import Flow
 from outbox_core.events.bots import Bot
 from outbox_core.handlers import Registry
 from outbox_core.operations.erasing import postgres

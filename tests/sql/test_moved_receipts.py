@@ -5,8 +5,8 @@ import re
 import pytest
 
 from outbox_core import Match, OutboxWarning, RetryLater
-from outbox_core.effects.repeats import RECEIPTS_OF
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.repeats import RECEIPTS_OF
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.events.backfill import give_events
 from outbox_core.events.moving import has_started
 from outbox_core.events.retiring import Handover

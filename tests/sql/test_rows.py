@@ -5,12 +5,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from outbox_core.effects.chords import ChordMember, ChordStarted, MemberAdded
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.model import NewTask, Unique
-from outbox_core.effects.named import Named
-from outbox_core.effects.places import Place
-from outbox_core.effects.steps import Signal
+from outbox_core.engine.keys.named import Named
+from outbox_core.engine.model.effect import NewTask, Unique
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.workflows.chords import ChordMember, ChordStarted, MemberAdded
+from outbox_core.engine.workflows.places import Place
+from outbox_core.engine.workflows.steps import Signal
 from outbox_core.errors import DefinitiveError
 from outbox_core.tasks.sql.rows import SqlSignal, decode_row, encode_calls
 

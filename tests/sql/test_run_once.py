@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from outbox_core import Batch
 from outbox_core.common.ids import task_key
-from outbox_core.effects.repeats import RECEIPTS_OF
+from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.errors import AccessDeniedError, ConfigurationError, ContentionError, InvalidInputError, RetryLater
 from outbox_core.testing import OutboxTest
 from tests.sql import test_async_sessions as async_sessions

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
-from outbox_core.effects import states as lifecycle
-from outbox_core.effects.dead_letters import DeadFilter, LetterKind, LetterPosition
-from outbox_core.effects.operator_request import OperatorRequest
-from outbox_core.effects.outcomes import Settlement
+from outbox_core.admin.dead_letters import DeadFilter, LetterKind, LetterPosition
+from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.outcomes import Settlement
 from outbox_core.events.model import Mark, Poison
 from outbox_core.events.store import JournalEntry
 from tests.harness.examples import SETTLING, by_edge, dead_event, event, new_effect, run_record, settle_claim
@@ -20,7 +20,7 @@ from tests.simulation.two_stores import UNIT, TwoStores, run_in_lockstep
 if TYPE_CHECKING:
     from datetime import timedelta
 
-    from outbox_core.effects.model import Claim
+    from outbox_core.engine.model.effect import Claim
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoDatabases
 

@@ -6,8 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core import InvalidInputError, Match, Outbox
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.cli import outbox as commands
-from outbox_core.effects.operator_request import operator_request
 from outbox_core.events.retiring import Handover
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.handover import Handovers

@@ -18,7 +18,7 @@ from outbox_core import (
     OutboxWarning,
     RetryLater,
 )
-from outbox_core.effects.flow import Flow
+from outbox_core.engine.model.flow import Flow
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest
 

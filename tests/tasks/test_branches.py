@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from outbox_core.effects.branches import current_branches
-from outbox_core.effects.coroutines import run_coroutine
+from outbox_core.engine.run.branches import current_branches
+from outbox_core.engine.run.coroutines import run_coroutine
 
 pytestmark = pytest.mark.promise("T22")
 

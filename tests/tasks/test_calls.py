@@ -13,8 +13,8 @@ from pymongo import AsyncMongoClient, MongoClient, WriteConcern
 
 from outbox_core import ConfigurationError, DurableTask, InvalidInputError, TransientError, install
 from outbox_core.common.limits import Limits
+from outbox_core.engine.store import effects as effect_store
 from outbox_core.settings import Settings
-from outbox_core.stores.mongo.effects import store as effect_store
 from tests.tasks.deployment import free_ports, published
 
 pytestmark = [pytest.mark.quick, pytest.mark.promise("T01")]

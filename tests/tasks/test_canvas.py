@@ -11,7 +11,7 @@ from celery.exceptions import ChordError, Reject
 from pymongo import MongoClient
 
 from outbox_core import DurableTask, OutboxWarning, install
-from outbox_core.effects.stored_queues import large_queue
+from outbox_core.engine.model.stored_queues import large_queue
 from outbox_core.errors import DefinitiveError
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import published
@@ -226,7 +226,7 @@ def test_a_chord_commits_or_aborts_with_the_callers_transaction(app, mongo_serve
 
 def test_a_chord_whose_members_cannot_be_stored_leaves_nothing(app, mongo_harness, monkeypatch):
     shop = Shop(app)
-    monkeypatch.setattr("outbox_core.stores.mongo.effects.store.task_document", lambda *_: 1 / 0)
+    monkeypatch.setattr("outbox_core.engine.store.effects.task_document", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         chord([shop.value.s(1)], shop.total.s()).delay()
     assert mongo_harness.raw("chords") == []

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from outbox_core import DurableTask, Match, install
-from outbox_core.effects.controls import Controls, KnownControls
-from outbox_core.effects.limits import RESERVED_FOR, Permit, PermitRequest
-from outbox_core.effects.quotas import Quota
-from outbox_core.effects.server_clock import Timed
+from outbox_core.engine.limits.controls import Controls, KnownControls
+from outbox_core.engine.limits.limiters import RESERVED_FOR, Permit, PermitRequest
+from outbox_core.engine.limits.quotas import Quota
+from outbox_core.engine.model.server_clock import Timed
 from outbox_core.errors import TransientError
 from outbox_core.events.bots import Bot
 from outbox_core.operations.clock_checks import clock_difference, future_times

@@ -7,12 +7,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from celery import group
 
-from outbox_core.effects.combined import CombinedCommit
-from outbox_core.effects.model import Claim, Holder
-from outbox_core.effects.starting import Start
+from outbox_core.engine.model.effect import Claim, Holder
+from outbox_core.engine.settle.combined import CombinedCommit
+from outbox_core.engine.settle.starting import Start
+from outbox_core.engine.store.effects import MongoEffectStore
+from outbox_core.engine.store.effects_codec import EFFECTS, decode_effect
 from outbox_core.errors import RetryLater
-from outbox_core.stores.codec.effects import EFFECTS, decode_effect
-from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from tests.tasks.flows import Flows
 from tests.workflows.test_retries import state
 
@@ -182,7 +182,7 @@ def test_a_caller_that_is_claimed_with_the_outcome_equals_its_document(flows, mo
             raise task.retry(countdown=0)
         return task.step.patched("new") and task.step.call("second", flows.value.si(2))
 
-    monkeypatch.setattr("outbox_core.effects.settling.start_none", starting)
+    monkeypatch.setattr("outbox_core.engine.settle.writer.start_none", starting)
     result = flows.flow(caller).delay()
     flows.work()
     assert (flows.result(result), len(pairs)) == (2, 2)

@@ -4,7 +4,7 @@ import pytest
 from celery import chord
 from celery.exceptions import ChordError, TaskRevokedError
 
-from outbox_core.effects.workers import WorkerReport
+from outbox_core.engine.model.workers import WorkerReport
 from tests.tasks.test_operating_steps import start
 
 pytestmark = pytest.mark.promise("O12")

@@ -6,7 +6,7 @@ import pytest
 from celery import Celery, Task
 
 from outbox_core import ConfigurationError, DurableTask, InvalidInputError, Match, install
-from outbox_core.effects.workers import WorkerReport
+from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.events.declaring import SubscriptionSync
 from outbox_core.events.versions import declared_by
 from outbox_core.operations.doctor import Doctor

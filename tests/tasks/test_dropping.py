@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import Outbox
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
 
 pytestmark = pytest.mark.promise("T05")
 OPERATOR = {"by": "ann", "why": "test"}

@@ -9,7 +9,7 @@ from urllib.parse import quote
 import pytest
 
 from outbox_core.common.redaction import redact_text
-from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.tasks.running.logs import MAX_LINE_CHARS, MAX_LINES
 
 pytestmark = pytest.mark.promise("O12")

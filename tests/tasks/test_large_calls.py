@@ -12,8 +12,8 @@ from pymongo import MongoClient
 
 from outbox_core import InvalidInputError, RetryLater, install
 from outbox_core.common.limits import Limits
-from outbox_core.effects.chunks import Chunk
-from outbox_core.effects.stored_queues import broker_queue, large_queue, limited_queue
+from outbox_core.engine.model.chunks import Chunk
+from outbox_core.engine.model.stored_queues import broker_queue, large_queue, limited_queue
 from outbox_core.operations.masking import for_display
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.store import MemoryStore

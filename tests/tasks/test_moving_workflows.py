@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from outbox_core import InvalidInputError
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
 from outbox_core.operations.doctor import Doctor
 from outbox_core.telemetry.metrics import ActiveAlarm
 from tests.workflows.releases import OPERATOR, Service

@@ -14,9 +14,9 @@ from pymongo.errors import PyMongoError
 from pymongo.monitoring import CommandListener
 
 from outbox_core import ContentionError
+from outbox_core.engine.keys.staged_codec import decode_staged_call
 from outbox_core.events.drain import Step, drain_batch
-from outbox_core.stores.codec.staged import decode_staged_call
-from outbox_core.tasks.sending.staged import relay_staged
+from outbox_core.tasks.sending.staged_calls import relay_staged
 from tests.harness.faults import Death, Fault, FaultyStore, When
 from tests.harness.workers import report
 from tests.tasks.test_canvas import OPERATOR

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import Batch
-from outbox_core.effects.stored_queues import limited_queue
+from outbox_core.engine.model.stored_queues import limited_queue
 from outbox_core.operations.doctor import Doctor
 from tests.harness.lifecycle import register, tell_many
 from tests.harness.workers import report

@@ -7,7 +7,7 @@ import pytest
 from celery import chord
 from celery.exceptions import ChordError, TaskRevokedError
 
-from outbox_core.effects.operator_request import operator_request
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.events.transaction import retry_transaction
 from tests.tasks.deployment import pids
 from tests.tasks.test_requests import has_ended

@@ -10,8 +10,8 @@ from celery.backends.rpc import RPCBackend
 
 from outbox_core import ConfigurationError
 from outbox_core.common.system import SystemClock
-from outbox_core.effects.cancellation import StopCheck
-from outbox_core.effects.running import acting_for
+from outbox_core.engine.run.cancellation import StopCheck
+from outbox_core.engine.run.running import acting_for
 
 
 def in_thread(function, *args):

@@ -6,7 +6,7 @@ import pytest
 from celery import chord
 
 from outbox_core.cli import outbox as commands
-from outbox_core.effects.workers import WorkerReport
+from outbox_core.engine.model.workers import WorkerReport
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("O09")

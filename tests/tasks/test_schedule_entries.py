@@ -10,7 +10,7 @@ from celery.beat import BeatLazyFunc, Scheduler
 from celery.schedules import crontab, schedule
 
 from outbox_core import install
-from outbox_core.effects.workers import WorkerReport
+from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.operations.doctor import Doctor
 from outbox_core.tasks.periodic.firing import Firing
 from outbox_core.tasks.periodic.syncing import EntrySync

@@ -7,24 +7,24 @@ from unittest.mock import Mock
 
 import pytest
 
+from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.controls import Controls
-from outbox_core.effects.flow import NO_FLOW
-from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.model import DueEffect, NewTask
-from outbox_core.effects.operator_request import OperatorRequest
-from outbox_core.effects.outcomes import Delivered
-from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.engine.dispatch.claim_size import ClaimSize
+from outbox_core.engine.dispatch.claimer import Claimer
+from outbox_core.engine.dispatch.messages import Found, RunEnded
+from outbox_core.engine.dispatch.peers import Peers
+from outbox_core.engine.dispatch.poller import Poller
+from outbox_core.engine.dispatch.pool import Duties
+from outbox_core.engine.dispatch.standby import Standby
+from outbox_core.engine.limits.controls import Controls
+from outbox_core.engine.model.effect import DueEffect, NewTask
+from outbox_core.engine.model.flow import NO_FLOW
+from outbox_core.engine.model.outcomes import Delivered
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.run.jobs import run_effect
+from outbox_core.engine.settle.held import HeldJobs
+from outbox_core.engine.settle.settler import Settler
 from outbox_core.tasks.sending.storing import enqueue_tasks
-from outbox_core.worker.dispatch.claim_size import ClaimSize
-from outbox_core.worker.dispatch.claimer import Claimer
-from outbox_core.worker.dispatch.messages import Found, RunEnded
-from outbox_core.worker.dispatch.peers import Peers
-from outbox_core.worker.dispatch.poller import Poller
-from outbox_core.worker.dispatch.settler import Settler
-from outbox_core.worker.dispatch.standby import Standby
-from outbox_core.worker.jobs import run_effect
-from outbox_core.worker.pool import Duties
 from tests.stores.mongo.test_query_plans import profiled
 
 LEASE = timedelta(minutes=1)

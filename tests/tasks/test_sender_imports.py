@@ -29,12 +29,12 @@ UNUSED = (
     "outbox_core.common.libraries",
     "outbox_core.common.private_names",
     "outbox_core.worker.celery.runs",
-    "outbox_core.effects.workers",
+    "outbox_core.engine.model.workers",
     "outbox_core.stores",
     "outbox_core.sources",
     "outbox_core.telemetry.task_runs",
     "outbox_core.events.drain",
-    "outbox_core.worker.dispatcher",
+    "outbox_core.engine.dispatch.dispatcher",
     "outbox_core.operations.explain",
 )
 

@@ -6,7 +6,7 @@ import pytest
 from celery import Celery, chord
 
 from outbox_core import Match, install
-from outbox_core.effects.quotas import Quota
+from outbox_core.engine.limits.quotas import Quota
 from outbox_core.events.versions import declared_by
 from outbox_core.operations.doctor import Doctor
 from outbox_core.settings import Settings

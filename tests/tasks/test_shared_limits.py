@@ -10,7 +10,7 @@ import pytest
 from celery import chord, group
 
 from outbox_core import ConfigurationError, InvalidInputError, Limit, LimitNotFoundError, RetryLater
-from outbox_core.effects.flow import Flow
+from outbox_core.engine.model.flow import Flow
 from outbox_core.errors import OutboxWarning
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest

@@ -89,7 +89,7 @@ def note_ready(sender, **_):
     Path(f"{sender.hostname}.ready").touch()
 
 if os.environ.get("OUTBOX_TEST_HANGING_SETTLER"):
-    from outbox_core.effects.settling import OutcomeWriter
+    from outbox_core.engine.settle.writer import OutcomeWriter
     write = OutcomeWriter.write
     OutcomeWriter.write = lambda *args, **options: (hang(), write(*args, **options))[1]
 """

@@ -5,9 +5,9 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import InvalidInputError
-from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.model import MALFORMED_ROW
-from outbox_core.effects.steps import Signal
+from outbox_core.engine.model.effect import MALFORMED_ROW
+from outbox_core.engine.settle.held import HeldJobs
+from outbox_core.engine.workflows.steps import Signal
 from tests.harness.faults import Death
 from tests.tasks.flows import Flows
 from tests.tasks.test_canvas import OPERATOR

@@ -13,8 +13,8 @@ from celery.app.trace import build_tracer
 from celery.exceptions import Ignore
 
 from outbox_core import ConfigurationError, InvalidInputError, StepTimeoutError
-from outbox_core.effects import steps as limits
-from outbox_core.effects.event_loop import task_loop
+from outbox_core.engine.run.event_loop import task_loop
+from outbox_core.engine.workflows import steps as limits
 from outbox_core.tasks.current import current_attempt
 from tests.tasks.test_canvas import OPERATOR
 

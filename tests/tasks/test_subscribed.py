@@ -7,8 +7,8 @@ from celery import Task
 from pydantic import BaseModel
 
 from outbox_core import Batch, InvalidInputError, Match
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.drain import drain_tenant
-from outbox_core.worker.slice import run_slice
 
 pytestmark = pytest.mark.promise("E55")
 

@@ -7,7 +7,7 @@ import bson
 import pytest
 
 from outbox_core import Match, TransientError
-from outbox_core.effects.ending import WRITE_RESULT
+from outbox_core.engine.workflows.ending import WRITE_RESULT
 from outbox_core.events import launching
 from outbox_core.events.bots import Bot
 from outbox_core.operations import run_retention

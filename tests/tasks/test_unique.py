@@ -14,9 +14,9 @@ from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import PyMongoError
 
 from outbox_core import install
+from outbox_core.engine.store.workers import MongoWorkers
 from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxWarning, TransientError, UnclearCommitError
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
-from outbox_core.stores.mongo.workers import MongoWorkers
 from outbox_core.testing import OutboxTest
 from tests.tasks.test_canvas import OPERATOR
 from tests.waiting import wait_until

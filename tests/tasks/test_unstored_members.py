@@ -8,8 +8,8 @@ from click.testing import CliRunner
 
 from outbox_core import Outbox
 from outbox_core.cli import outbox as commands
-from outbox_core.effects import chunks
-from outbox_core.effects.model import STORE_CALLS
+from outbox_core.engine.model import chunks
+from outbox_core.engine.model.effect import STORE_CALLS
 from outbox_core.tasks.canvas import batches
 from tests.tasks.test_canvas import OPERATOR
 

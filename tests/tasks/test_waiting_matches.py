@@ -5,8 +5,8 @@ from uuid import NAMESPACE_URL, uuid4, uuid5
 import pytest
 
 from outbox_core import InvalidInputError, Match
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.summary import task_metrics

@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 from outbox_core.common.ids import join_key
-from outbox_core.effects.admission import Admission
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import AccessDeniedError, EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.results import OutboxBackend

@@ -17,6 +17,7 @@ import structlog
 
 from outbox_core import log_context
 from outbox_core.boards.api import Boards
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot
 from outbox_core.events.drain import drain_tenant
@@ -26,7 +27,6 @@ from outbox_core.lifecycle.observers import Observer
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.logs import apply_format, configure_structlog, formatter_of, set_up_logs
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
 from tests.harness.lifecycle import register

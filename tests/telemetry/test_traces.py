@@ -15,11 +15,11 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 from pymongo.write_concern import WriteConcern
 
+from outbox_core.admin.dead_letters import DeadFilter, Settling
+from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.boards.api import Boards
 from outbox_core.common.ids import join_key
-from outbox_core.effects.dead_letters import DeadFilter, Settling
-from outbox_core.effects.model import CLOUDEVENTS
-from outbox_core.effects.operator_request import OperatorRequest
+from outbox_core.engine.model.effect import CLOUDEVENTS
 from outbox_core.errors import DefinitiveError, RetryLater
 from outbox_core.events.append import append_events, append_in_session
 from outbox_core.events.bots import Bot

@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_core.effects.endpoints import endpoint_key
+from outbox_core.events.endpoints import endpoint_key
 from outbox_core.operations.deliveries import subscription_detail
 
 

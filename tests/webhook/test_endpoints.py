@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 import pytest
 
+from outbox_core.events.endpoint_gate import SlowEndpoints
 from outbox_core.stores.memory.clock import MemoryClock
-from outbox_core.worker.dispatch.endpoints import SlowEndpoints
 
 pytestmark = pytest.mark.promise("E71")
 

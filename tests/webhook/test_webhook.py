@@ -25,13 +25,13 @@ from standardwebhooks import Webhook
 
 import outbox_core.webhook
 from outbox_core import Outbox
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.events.append import append_events, new_event
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.handlers import load_bots, registry
 from outbox_core.webhook import sending
 from outbox_core.webhook.sending import NotDeliveredError, Target, send
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.simulation.play import drain_whole, run_whole, until_all_settled

@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from outbox_core.stores.mongo.polling import LimitReads, Polling, _poll_stages
-from outbox_core.worker.dispatch.peers import Peers
-from outbox_core.worker.dispatch.poller import Poller
+from outbox_core.engine.dispatch.peers import Peers
+from outbox_core.engine.dispatch.poller import Poller
+from outbox_core.engine.store.polling import LimitReads, Polling, _poll_stages
 from tests.effects.test_turns import Sharing
 from tests.stores.mongo.test_query_plans import profiled
 from tests.worker.test_announcements import SECOND

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from outbox_core.engine.settle.cutoff import Cutoff
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import parse_settings
-from outbox_core.worker.upkeep.cutoff import Cutoff
 from tests.worker.test_lease_recovery import LEASE, Worker
 
 pytestmark = pytest.mark.promise("F01", "F03")

@@ -3,9 +3,9 @@
 from unittest.mock import Mock
 
 from outbox_core.common.limits import MAX_CLAIM_BATCH
-from outbox_core.effects.model import DueEffect
-from outbox_core.worker.dispatch.due import DueWork
-from outbox_core.worker.dispatch.overflow import Overflow
+from outbox_core.engine.dispatch.due import DueWork
+from outbox_core.engine.dispatch.overflow import Overflow
+from outbox_core.engine.model.effect import DueEffect
 
 
 def test_announced_effects_are_taken_once_each_in_the_order_announced():

@@ -7,14 +7,14 @@ from datetime import timedelta
 import pytest
 from pymongo.client_session import ClientSession
 
-from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.job import Result
-from outbox_core.effects.outcomes import Crashed, Delivered
+from outbox_core.engine.model.job import Result
+from outbox_core.engine.model.outcomes import Crashed, Delivered
+from outbox_core.engine.run.jobs import accept_claim
+from outbox_core.engine.settle.held import HeldJobs
+from outbox_core.engine.settle.recovery import Recovery
 from outbox_core.errors import TransientError
 from outbox_core.events.bots import Bot
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.jobs import accept_claim
-from outbox_core.worker.upkeep.recovery import Recovery
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import subscription
 from tests.harness.faults import FaultyStore, When, transient_at

@@ -2,8 +2,8 @@
 
 import pytest
 
-from outbox_core.effects.workers import Peer
-from outbox_core.worker.dispatch.peers import Peers, isolated_topic
+from outbox_core.engine.dispatch.peers import Peers, isolated_topic
+from outbox_core.engine.model.workers import Peer
 
 TOPIC = "effects:mail"
 

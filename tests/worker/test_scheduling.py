@@ -4,9 +4,9 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.effects.admission import Admission
+from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Fault, FaultyStore, When

@@ -14,6 +14,7 @@ import pytest
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import DONE_TTL
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import (
     ClaimLostError,
     ContentionError,
@@ -25,7 +26,6 @@ from outbox_core.errors import (
 from outbox_core.events.bots import Bot
 from outbox_core.events.drain import Step
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.slice import run_slice
 from outbox_core.worker.upkeep.ticks import dispatch_slices
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import append as append_raw
@@ -38,7 +38,7 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from outbox_core.effects.model import Claim
+    from outbox_core.engine.model.effect import Claim
     from outbox_core.events.bots import Run
     from tests.harness.base import Harness
 

@@ -37,7 +37,7 @@ class Server:
 @pytest.fixture
 def server(monkeypatch):
     monkeypatch.setattr(unacked, "_RETRY_S", 0.01)
-    monkeypatch.setattr("outbox_core.worker.loop.POLL_S", 0.01)
+    monkeypatch.setattr("outbox_core.engine.dispatch.loop.POLL_S", 0.01)
     yield Server()
     wait_until(lambda: not any("acknowledgements" in thread.name for thread in threading.enumerate()))
 

@@ -12,7 +12,7 @@ from itertools import pairwise
 import pytest
 
 from outbox_core import InvalidInputError, OutboxWarning, StepTimeoutError
-from outbox_core.effects.workers import WorkerReport
+from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.errors import RunCancelledError
 from outbox_core.tasks.steps.checked import CheckedStepLog
 from tests.workflows.releases import Service

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.user_code import log_failure, require_finished
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.running import acting_for
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.run.running import acting_for
 from outbox_core.events.bots import event_argument
 from outbox_core.events.subscriptions import Subscription, mismatch
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import DEAD_EVENT as DEAD_EVENT_PART
 from outbox_core.common.ids import TASKS, join_key, split_key
 from outbox_core.common.scanning import note_scanned
-from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.model import DEAD_EVENT, LAUNCH, NewEffect
-from outbox_core.effects.repeats import RECEIPTS_OF, LaunchName
-from outbox_core.effects.states import State
+from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, NewEffect
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.repeats import RECEIPTS_OF, LaunchName
+from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.backfill import restored_trace
 from outbox_core.events.model import Event, Undecodable
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.administered import CreatedEffect
-    from outbox_core.effects.operator_request import OperatorRequest
+    from outbox_core.admin.effects import CreatedEffect
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
 

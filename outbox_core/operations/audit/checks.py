@@ -9,12 +9,12 @@ from datetime import timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.dead_letters import SETTLED_BY_OPERATORS
 from outbox_core.common.ids import join_key, split_key
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.dead_letters import SETTLED_BY_OPERATORS
-from outbox_core.effects.model import DEAD_EVENT, LAUNCH, MACHINE_REASONS, PROJECTION, NewEffect, key_of
-from outbox_core.effects.outcomes import bounded
-from outbox_core.effects.repeats import LaunchName
+from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, MACHINE_REASONS, PROJECTION, NewEffect, key_of
+from outbox_core.engine.model.outcomes import bounded
+from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.events.matching import (
     CARD_GONE,
     MACHINE_CAUSED,
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.administered import CreatedEffect
+    from outbox_core.admin.effects import CreatedEffect
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
     from outbox_core.store import TenantStore

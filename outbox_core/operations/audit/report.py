@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from outbox_core.effects.model import NewEffect
+    from outbox_core.engine.model.effect import NewEffect
 
 MAX_FINDINGS = 1_000
 """Maximum findings listed in a report. The rest are only counted."""

@@ -8,9 +8,9 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
+from outbox_core.admin.dead_letters import MAX_REPORTED_FAILURES
 from outbox_core.common.scanning import note_scanned
-from outbox_core.effects.dead_letters import MAX_REPORTED_FAILURES
-from outbox_core.effects.repeats import LaunchName
+from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.errors import AccessDeniedError, InvalidInputError, OutboxError, TransientError
 from outbox_core.events.backfill import EventGiver
 from outbox_core.events.model import Event, Undecodable
@@ -24,7 +24,7 @@ from outbox_core.stores.mongo.features import UnlessIndexIsPending
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.operator_request import OperatorRequest
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import Declaration, EventRange
     from outbox_core.feature_runtime import Runtime

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.remains import MAX_LISTED, Remains
 from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.common.pages import pages_of
-from outbox_core.effects.outcomes import ENQUEUED
-from outbox_core.effects.remains import MAX_LISTED, Remains
+from outbox_core.engine.model.outcomes import ENQUEUED
 from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.results import ordinary_ids
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, batch_sources
@@ -17,9 +17,9 @@ from outbox_core.stores.mongo.features import UnlessIndexIsPending
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from outbox_core.effects.dead_letters import SettleReport
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.workers import Worker
+    from outbox_core.admin.dead_letters import SettleReport
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.store import Store
 
 _ORDINARY = "it is an ordinary task of the same workflow; AsyncResult(id).forget() removes its result"

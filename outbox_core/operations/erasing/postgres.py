@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.workers import current_workers
+from outbox_core.engine.model.workers import current_workers
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.operations.relay import backlog_text
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.common.system import Clock
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.tasks.sql.receipts import Receipts
     from outbox_core.telemetry.metrics import RelayBacklog

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import task_key
 from outbox_core.common.pages import pages_of
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.places import Place, root_key, stored_place
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.operations.tasks.again import with_copies
 from outbox_core.operations.tasks.lookup import by_tenant
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Store
 
 _TASK_FIELDS = ("tenant_id", "event_id", "place", "members")

@@ -13,16 +13,16 @@ from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.admin.remains import MAX_LISTED
 from outbox_core.common.ids import is_built_in, is_event_id, task_key
 from outbox_core.common.payload import stored_ids
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.ending import FORGET_RESULTS, WRITE_RESULT
-from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.model import ACCUMULATE, PUBLISH, NewTask
-from outbox_core.effects.places import root_key
-from outbox_core.effects.remains import MAX_LISTED
-from outbox_core.effects.steps import plain_message
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.effect import ACCUMULATE, PUBLISH, NewTask
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.workflows.ending import FORGET_RESULTS, WRITE_RESULT
+from outbox_core.engine.workflows.places import root_key
+from outbox_core.engine.workflows.steps import plain_message
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.narrowing import first_tasks
 from outbox_core.tasks.display import one_line
@@ -33,8 +33,8 @@ from outbox_core.tasks.states import TaskState
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 

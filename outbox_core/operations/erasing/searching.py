@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.redaction import MAY_HAVE_SECRET, redact_value
-from outbox_core.effects.call_messages import ENCODED, read_message
-from outbox_core.effects.chunks import LARGE, is_large
+from outbox_core.engine.model.call_messages import ENCODED, read_message
+from outbox_core.engine.model.chunks import LARGE, is_large
 from outbox_core.operations.masking import without_secrets
 from outbox_core.operations.tasks.searching import ArgumentSearch
 from outbox_core.tasks.display import BASE64, EMBEDDED, hides_arguments, json_text
 from outbox_core.tasks.headers import RESULTS_OF
 
 if TYPE_CHECKING:
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
     from outbox_core.events.search import EventSearch
     from outbox_core.operations.erasing.leftovers import Leftovers

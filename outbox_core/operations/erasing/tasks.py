@@ -8,11 +8,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.ids import is_built_in, join_key
 from outbox_core.common.pages import pages_of
-from outbox_core.effects.dead_letters import SettleReport
-from outbox_core.effects.model import ACCUMULATE
-from outbox_core.effects.states import State
+from outbox_core.engine.model.effect import ACCUMULATE
+from outbox_core.engine.model.states import State
 from outbox_core.operations.erasing.leftovers import Leftovers
 from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, end_abandoned, obstacle_in
@@ -22,8 +22,8 @@ from outbox_core.operations.tasks.lookup import by_tenant
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
-    from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.erasing.postgres import PostgresAccess
     from outbox_core.store import Store

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.effects.causes import batch_source, is_batch_source
-from outbox_core.effects.states import State
+from outbox_core.engine.model.causes import batch_source, is_batch_source
+from outbox_core.engine.model.states import State
 from outbox_core.operations.erasing.relatives import batch_ids
 from outbox_core.operations.tasks.lookup import by_tenant
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Store
 
 TASKS_PER_WRITE = 100

@@ -6,7 +6,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import require_event_id
-from outbox_core.effects.causes import MAX_DEPTH
+from outbox_core.engine.model.causes import MAX_DEPTH
 from outbox_core.errors import EventNotFoundError, InvalidInputError
 from outbox_core.events.model import Event
 from outbox_core.events.search import EventFilter, FoundEvent

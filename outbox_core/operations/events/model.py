@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.causes import Cause
+    from outbox_core.engine.model.causes import Cause
 
 
 @dataclass(frozen=True, slots=True)

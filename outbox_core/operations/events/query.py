@@ -6,9 +6,9 @@ from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.dead_letters import SettleReport
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.dead_letters import SettleReport
-from outbox_core.effects.operator_request import operator_request
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.search import EventFilter, LogPosition
 from outbox_core.lifecycle.observers import forbid_in_observer

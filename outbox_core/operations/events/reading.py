@@ -11,11 +11,11 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.scanning import note_scanned
-from outbox_core.effects.order import EPOCH, in_ms
+from outbox_core.engine.model.order import EPOCH, in_ms
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.numbering import number_events
 from outbox_core.events.search import FoundEvent, LogPosition, StagedPosition
-from outbox_core.events.staged import read_staged
+from outbox_core.events.staged_events import read_staged
 from outbox_core.events.store import Allocation
 
 if TYPE_CHECKING:

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import join_key, split_key, task_key
 from outbox_core.common.redaction import redact_value
-from outbox_core.effects.model import DEAD_EVENT
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.outcomes import ENQUEUED, REMATCHED
-from outbox_core.effects.repeats import LaunchName
-from outbox_core.effects.states import State
+from outbox_core.engine.model.effect import DEAD_EVENT
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.outcomes import ENQUEUED, REMATCHED
+from outbox_core.engine.model.repeats import LaunchName
+from outbox_core.engine.model.states import State
 from outbox_core.events.matching import MATCHING_SKIPS, POISON, effects_for_event
 from outbox_core.events.past_matches import past_subscriptions
 from outbox_core.operations.events.model import StartedWork, StoredEvent
@@ -26,8 +26,8 @@ from outbox_core.tasks.states import TaskState, task_state
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.model import NewEffect
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.effect import NewEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
     from outbox_core.events.search import FoundEvent
     from outbox_core.events.store import JournalEntry

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.model import BOARD
+from outbox_core.engine.model.effect import BOARD
 from outbox_core.events.notices import MAX_TYPES, with_nearest
 from outbox_core.events.search import EventFilter
 from outbox_core.operations.events.started import UNMATCHED, describe_events

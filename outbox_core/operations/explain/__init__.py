@@ -6,8 +6,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import is_event_id, split_key, task_key
-from outbox_core.effects.dead_letters import (
+from outbox_core.admin.dead_letters import (
     AUDIT_CALLED_AGAIN,
     AUDIT_CANCELLED,
     AUDIT_DISCARDED,
@@ -18,11 +17,12 @@ from outbox_core.effects.dead_letters import (
     AUDIT_TERMINATED,
     REPAIRED,
 )
-from outbox_core.effects.matches import call_key_of
-from outbox_core.effects.model import TASK
-from outbox_core.effects.outcomes import ENQUEUED
-from outbox_core.effects.repeats import LaunchName
-from outbox_core.effects.states import State
+from outbox_core.common.ids import is_event_id, split_key, task_key
+from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.model.matches import call_key_of
+from outbox_core.engine.model.outcomes import ENQUEUED
+from outbox_core.engine.model.repeats import LaunchName
+from outbox_core.engine.model.states import State
 from outbox_core.errors import CardNotFoundError, EffectNotFoundError, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.matching import MATCHING_SKIPS
@@ -53,8 +53,8 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.model import Card
     from outbox_core.common.limits import Limits
-    from outbox_core.effects.pauses import Pause
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.pauses.scopes import Pause
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
     from outbox_core.events.subscriptions import Subscription

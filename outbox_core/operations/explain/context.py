@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.pauses import PauseKind, holds
-from outbox_core.effects.quotas import Quota
-from outbox_core.effects.states import State
-from outbox_core.effects.stored_queues import broker_queue, limiter_key
-from outbox_core.effects.workers import default_queue, only_default_queue
+from outbox_core.engine.limits.quotas import Quota
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue, limiter_key
+from outbox_core.engine.model.workers import default_queue, only_default_queue
+from outbox_core.engine.pauses.scopes import PauseKind, holds
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.store import Cursor
 from outbox_core.operations.explain.history import moment
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.limits import Limits
-    from outbox_core.effects.limits import Limiter
-    from outbox_core.effects.pauses import Pause
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.limits.limiters import Limiter
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.workers import Worker
+    from outbox_core.engine.pauses.scopes import Pause
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
     from outbox_core.events.subscriptions import Subscription

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, cast
 from outbox_core.common.ids import projection_key, split_key
 from outbox_core.common.limits import DONE_TTL, duration_text
 from outbox_core.common.redaction import redact_value
-from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, TASK
-from outbox_core.effects.repeats import LaunchName
-from outbox_core.effects.states import State
+from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, PROJECTION, TASK
+from outbox_core.engine.model.repeats import LaunchName
+from outbox_core.engine.model.states import State
 from outbox_core.errors import EventNotFoundError
 from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.matching import MATCHING_SKIPS
@@ -35,7 +35,7 @@ from outbox_core.operations.listing import effects_of, event_id_of, seqs_by_even
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
     from outbox_core.operations.explain.context import ExplainContext

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.common.redaction import redact_value
-from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.outcomes import DELIVERED
-from outbox_core.effects.states import State
-from outbox_core.effects.steps import StepKind
-from outbox_core.effects.stored_queues import queue_label
+from outbox_core.engine.model.effect import DEAD_EVENT, PROJECTION, TASK
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.outcomes import DELIVERED
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import queue_label
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.model import AttemptSummary, EffectSummary, OperatorAction, RunSummary
 from outbox_core.operations.explain.steps import describe_wait
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.stored_entries import HistoryEntry
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_entries import HistoryEntry
     from outbox_core.operations.explain.model import WaitSummary
 
 _MAX_CHILDREN = 3

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.boards.model import Card
-    from outbox_core.effects.model import Attributes
+    from outbox_core.engine.model.effect import Attributes
     from outbox_core.events.model import Event
     from outbox_core.events.subscriptions import Subscription
 

@@ -6,15 +6,15 @@ import re
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.write_refusals import advice_on_workers
 from outbox_core.common.ids import LIBRARY_PREFIXES, split_key
-from outbox_core.effects.flow import LAUNCH_KEYS
-from outbox_core.effects.limits import TENANT_LIMIT
-from outbox_core.effects.model import PROJECTION
-from outbox_core.effects.pauses import PauseKind
-from outbox_core.effects.quotas import capacity_of
-from outbox_core.effects.states import State
-from outbox_core.effects.stored_queues import broker_queue, limiter_key, queue_label
-from outbox_core.effects.write_refusals import advice_on_workers
+from outbox_core.engine.limits.limiters import TENANT_LIMIT
+from outbox_core.engine.limits.quotas import capacity_of
+from outbox_core.engine.model.effect import PROJECTION
+from outbox_core.engine.model.flow import LAUNCH_KEYS
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue, limiter_key, queue_label
+from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.explain.history import STAGED_WAIT, moment, span
 from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.tasks.display import similar_names
@@ -23,9 +23,9 @@ from outbox_core.tasks.states import task_state
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from outbox_core.effects.limits import Limiter
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.limits.limiters import Limiter
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.operations.explain.context import AppliedLimit, ExplainContext
 
 _MAX_AHEAD = 1_000

@@ -9,17 +9,17 @@ from itertools import dropwhile
 from typing import TYPE_CHECKING
 
 from outbox_core.common.redaction import redact_value, without_values
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.paths import step_label
-from outbox_core.effects.steps import StepKind
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.workflows.paths import step_label
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.model import SignalSummary, StepSummary, WaitSummary
 from outbox_core.tasks.display import hidden_in_task, hides_arguments, one_line, read_error
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.stored_entries import SignalEntry, StepEntry
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_entries import SignalEntry, StepEntry
 
 
 def describe_steps(task: StoredEffect, now: datetime | None) -> tuple[StepSummary, ...]:

@@ -6,11 +6,11 @@ import shlex
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.outcomes import CANCELLED, DISCARDED, DropReason
-from outbox_core.effects.states import State
-from outbox_core.effects.steps import StepKind
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.model.outcomes import CANCELLED, DISCARDED, DropReason
+from outbox_core.engine.model.states import State
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.history import held_text, moment, span, wait_text
 from outbox_core.operations.explain.steps import describe_signals, describe_wait
 from outbox_core.operations.tasks.model import stored_task
@@ -20,7 +20,7 @@ from outbox_core.tasks.states import TaskState
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.operations.explain.context import ExplainContext
     from outbox_core.operations.explain.model import WaitSummary
     from outbox_core.operations.tasks.model import StoredTask

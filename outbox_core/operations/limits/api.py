@@ -6,12 +6,12 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.limits import Duration, as_duration, duration_text
-from outbox_core.effects.controls import OVERRIDABLE, Hold, Override
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.quotas import require_rate_for_burst
+from outbox_core.engine.limits.controls import OVERRIDABLE, Hold, Override
+from outbox_core.engine.limits.quotas import require_rate_for_burst
+from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.limits.reading import KnownLimits, tenants_of
@@ -20,8 +20,8 @@ from outbox_core.wiring import Wiring
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.quotas import Quota
+    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.limits.quotas import Quota
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.limits.reading import LimitStatus
 

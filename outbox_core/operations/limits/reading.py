@@ -8,8 +8,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in, split_key, task_bot_id
-from outbox_core.effects.quotas import SHARED, Quota
-from outbox_core.effects.stored_queues import ENDPOINT, limiter_key
+from outbox_core.engine.limits.quotas import SHARED, Quota
+from outbox_core.engine.model.stored_queues import ENDPOINT, limiter_key
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.tasks.display import similar_names
 
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.controls import Controls, Override
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.limits.controls import Controls, Override
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 

@@ -12,8 +12,8 @@ from outbox_core.common.ids import split_key
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from outbox_core.effects.controls import Controls, Override
-    from outbox_core.effects.quotas import Quota
+    from outbox_core.engine.limits.controls import Controls, Override
+    from outbox_core.engine.limits.quotas import Quota
 
 
 def stale_overrides(controls: Controls, in_code: Iterable[Quota]) -> Iterator[Finding]:

@@ -7,11 +7,11 @@ from datetime import timedelta
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.admin.write_refusals import advice_on_workers
 from outbox_core.common.ids import TASKS, join_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
-from outbox_core.effects.states import State
-from outbox_core.effects.write_refusals import advice_on_workers
+from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError, OutboxError, ScheduleNotFoundError
 from outbox_core.operations.tasks.model import message_arguments_text
 from outbox_core.tasks.display import one_line
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Store
     from outbox_core.tasks.periodic.stored import Record
 

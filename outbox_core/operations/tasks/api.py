@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.operations.tasks.detail import TaskDetail
     from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.operations.tasks.summary import TaskSummary
@@ -60,8 +60,8 @@ class TaskOperatorMethods(OperatorMethods):
         `kind` is "task", "bot", "projection" or "all". With ids, a `subscription` or an `event`, the default is "all".
         An event that waits for a subscribed task is a "task". "bot" also selects it, and "bot-only" does not.
         """
-        from outbox_core.effects.paths import split_label
-        from outbox_core.effects.steps import require_name
+        from outbox_core.engine.workflows.paths import split_label
+        from outbox_core.engine.workflows.steps import require_name
         from outbox_core.operations.dead_letters import dead_filter, require_line
         from outbox_core.operations.tasks.query import TaskQuery
         from outbox_core.operations.tasks.searching import ArgumentSearch
@@ -111,8 +111,8 @@ class TaskOperatorMethods(OperatorMethods):
 
     def _stored_queues(self, queue: str | None) -> tuple[str, ...]:
         """Return the names under which a queue's tasks are stored. Some of the default queue's have none."""
-        from outbox_core.effects.stored_queues import stored_forms
-        from outbox_core.effects.workers import only_default_queue
+        from outbox_core.engine.model.stored_queues import stored_forms
+        from outbox_core.engine.model.workers import only_default_queue
 
         return () if queue is None else stored_forms(queue, only_default_queue(self.store.workers))
 
@@ -136,7 +136,7 @@ class TaskOperatorMethods(OperatorMethods):
 
     def default_queue(self) -> str:
         """Return the name of the default queue. Of several services, it is that of the worker that reported last."""
-        from outbox_core.effects.workers import default_queue, only_default_queue
+        from outbox_core.engine.model.workers import default_queue, only_default_queue
 
         return only_default_queue(self.store.workers) or default_queue(self.store.workers.all())
 
@@ -147,7 +147,7 @@ class TaskOperatorMethods(OperatorMethods):
         `all_work` adds the work that is not a Celery task, such as webhook deliveries, and the counts `by_tenant`.
         Percentiles are within 12%, and counts are lower bounds unless `exact`.
         """
-        from outbox_core.effects.workers import only_default_queue
+        from outbox_core.engine.model.workers import only_default_queue
         from outbox_core.operations.tasks.summary import task_summary
 
         tenant_id = self._tenant_id(tenant)
@@ -226,7 +226,7 @@ class TaskOperatorMethods(OperatorMethods):
         A worker reports every 10 s, and is not `alive` once it has stopped or been silent for 30 s. Workers of earlier
         releases, or without privileges on the collection `workers`, do not report.
         """
-        from outbox_core.effects.workers import current_workers
+        from outbox_core.engine.model.workers import current_workers
 
         return current_workers(self.store.workers.all())
 

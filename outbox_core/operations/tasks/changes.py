@@ -8,19 +8,19 @@ from enum import StrEnum
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.admin.dead_letters import SettleReport, Settling, letter_of_effect
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.dead_letters import SettleReport, Settling, letter_of_effect
-from outbox_core.effects.ending import (
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.outcomes import CANCELLED
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue, large_queue
+from outbox_core.engine.workflows.ending import (
     calls_after_operator,
     revoking,
     storing_revoked,
 )
-from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.outcomes import CANCELLED
-from outbox_core.effects.states import State
-from outbox_core.effects.stored_queues import broker_queue, large_queue
-from outbox_core.effects.unread import report_unread_signals
+from outbox_core.engine.workflows.unread import report_unread_signals
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain.steps import describe_steps, positions_from
@@ -32,10 +32,10 @@ from outbox_core.tasks.states import TaskState
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.workers import Worker
+    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.job import Job
-from outbox_core.effects.replaying import replaying
-from outbox_core.stores.codec.effects import decode_as_claimed
+from outbox_core.engine.model.job import Job
+from outbox_core.engine.run.replaying import replaying
+from outbox_core.engine.store.effects_codec import decode_as_claimed
 from outbox_core.tasks.running.claimed import ClaimedTask
 from outbox_core.tasks.running.replay import replay
 from outbox_core.telemetry.meters import Meters
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from datetime import datetime
 
-    from outbox_core.effects.model import Effect
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.wiring import Wiring
 
 _MAX_GROUPS = 1_000

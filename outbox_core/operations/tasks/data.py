@@ -6,14 +6,14 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.dead_letters import SettleReport
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
-from outbox_core.effects.dead_letters import SettleReport
-from outbox_core.effects.ending import ending_relatives
-from outbox_core.effects.model import STORE_CALLS
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.repeats import RECEIPTS_OF
-from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.stored_queues import is_queue_name
+from outbox_core.engine.model.effect import STORE_CALLS
+from outbox_core.engine.model.repeats import RECEIPTS_OF
+from outbox_core.engine.model.states import UNFINISHED, State
+from outbox_core.engine.model.stored_queues import is_queue_name
+from outbox_core.engine.workflows.ending import ending_relatives
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore

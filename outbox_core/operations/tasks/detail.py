@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import as_id
 from outbox_core.common.redaction import redact, redact_value, without_values
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.states import State
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.states import State
 from outbox_core.operations.explain import explain_stored
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.masking import call_for_display
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.limits import Limits
-    from outbox_core.effects.quotas import Quota
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.limits.quotas import Quota
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.operations.explain.model import EffectExplanation
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.store import Store

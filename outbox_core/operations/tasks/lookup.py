@@ -7,8 +7,8 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import TASKS, is_event_id, is_id, is_text, split_key
-from outbox_core.effects.model import LAUNCH
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.effect import LAUNCH
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.sql.merged import followed
 

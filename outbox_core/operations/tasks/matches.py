@@ -15,7 +15,7 @@ from outbox_core.operations.tasks.lookup import rows_by_id
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Store
 
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.model import LAUNCH, TASK
-from outbox_core.effects.outcomes import DISCARDED
-from outbox_core.effects.steps import StepKind
-from outbox_core.effects.stored_queues import queue_label
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.effect import LAUNCH, TASK
+from outbox_core.engine.model.outcomes import DISCARDED
+from outbox_core.engine.model.stored_queues import queue_label
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.masking import call_for_display, without_secrets
 from outbox_core.tasks.display import first_step_time, hidden_in, json_text, one_line, parameters_of
 from outbox_core.tasks.scan import UNKNOWN_PLACE
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
 
 _WAITS: Mapping[str, str] = {
     StepKind.SLEEP: "sleeps in the step",

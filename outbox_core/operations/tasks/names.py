@@ -8,16 +8,16 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS, is_built_in, task_bot_id
-from outbox_core.effects.pauses import PauseKind
-from outbox_core.effects.stored_queues import broker_queue
-from outbox_core.effects.workers import only_default_queue
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.workers import only_default_queue
+from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskScan
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
-    from outbox_core.effects.pauses import Scope
+    from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.store import Store
 
 _BUDGET = 800

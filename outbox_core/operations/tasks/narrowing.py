@@ -12,7 +12,7 @@ from outbox_core.tasks.scan import TaskPosition
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Search
     from outbox_core.tasks.scan import TaskScan
 

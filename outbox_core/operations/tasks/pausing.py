@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 
 from outbox_core.common.ids import Id, as_id, require_id
-from outbox_core.effects.pauses import TASK_KINDS, PauseKind, Scope, scope_of_bot
+from outbox_core.engine.pauses.scopes import TASK_KINDS, PauseKind, Scope, scope_of_bot
 from outbox_core.errors import InvalidInputError
 
 

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_value, without_values
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.states import State
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.states import State
 from outbox_core.operations.explain.steps import describe_steps
 from outbox_core.tasks.display import hidden_in, hides_arguments, json_text, one_line
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.stored_values import StoredValue
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.store import Store
 
 _KEY_PREFIX = "celery-task-meta-"

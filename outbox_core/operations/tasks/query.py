@@ -9,15 +9,15 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.dead_letters import SettleReport, require_rate
+from outbox_core.admin.operator_request import OperatorRequest, operator_request
 from outbox_core.common.ids import is_text, require_event_id
 from outbox_core.common.limits import DEFAULT_RATE, DONE_TTL
 from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.dead_letters import SettleReport, require_rate
-from outbox_core.effects.model import TASK
-from outbox_core.effects.operator_request import OperatorRequest, operator_request
-from outbox_core.effects.order import EPOCH, in_ms
-from outbox_core.effects.steps import require_name
-from outbox_core.effects.workers import only_default_queue
+from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.model.order import EPOCH, in_ms
+from outbox_core.engine.model.workers import only_default_queue
+from outbox_core.engine.workflows.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.common.ids import Id
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.operations.tasks.model import StoredTask

@@ -8,8 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from outbox_core.common.scanning import note_scanned
-from outbox_core.effects.model import TASK
-from outbox_core.effects.states import LIVE, State
+from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.model.states import LIVE, State
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments, with_calls
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.searching import ArgumentSearch
     from outbox_core.store import Store

@@ -15,7 +15,7 @@ from outbox_core.operations.tasks.model import call_text
 from outbox_core.tasks.display import json_text
 
 if TYPE_CHECKING:
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import split_key
-from outbox_core.effects.model import TASK
+from outbox_core.engine.model.effect import TASK
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.changes import (
     UNFINISHED_STATES,
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
 
 
 _SUSPENDED_LEFT_OUT = "suspended tasks were left out; select them with --state suspended, with --step or by id"

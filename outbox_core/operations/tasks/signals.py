@@ -8,10 +8,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 from uuid import NAMESPACE_OID, uuid5
 
+from outbox_core.admin.dead_letters import AUDIT_SIGNALLED, SettleReport
 from outbox_core.common.ids import Id, as_id, require_event_id
 from outbox_core.common.payload import require_json, to_json
-from outbox_core.effects.dead_letters import AUDIT_SIGNALLED, SettleReport
-from outbox_core.effects.steps import Signal, require_name
+from outbox_core.engine.workflows.steps import Signal, require_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.replay import with_retries
@@ -21,8 +21,8 @@ from outbox_core.tasks.steps.signalling import send_signal
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.model import StoredTask

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import subjects_of
 from outbox_core.common.ids import is_built_in
-from outbox_core.effects.model import PROJECTION
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.effect import PROJECTION
+from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.meters import REST, Alarm

@@ -8,12 +8,12 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.ids import task_key
-from outbox_core.effects.chunks import joined, listed_chunks
-from outbox_core.effects.dead_letters import SettleReport
-from outbox_core.effects.model import STORE_CALLS, TASK
-from outbox_core.effects.states import State
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.chunks import joined, listed_chunks
+from outbox_core.engine.model.effect import STORE_CALLS, TASK
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.narrowing import first_tasks
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.operations.tasks.reading import TaskReader
     from outbox_core.store import Store
 

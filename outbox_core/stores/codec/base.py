@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
-from outbox_core.effects.chunks import chunk_ids
-from outbox_core.effects.model import Attributes, Snapshot
+from outbox_core.engine.model.chunks import chunk_ids
+from outbox_core.engine.model.effect import Attributes, Snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from outbox_core.effects.states import State
+from outbox_core.engine.model.states import State
 
 ERASED_MESSAGE = '{"args":[],"kwargs":{},"argsrepr":"(erased)"}'
 

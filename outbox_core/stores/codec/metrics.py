@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.admin.dead_letters import LetterKind
 from outbox_core.common.ids import join_key
-from outbox_core.effects.dead_letters import LetterKind
-from outbox_core.effects.pauses import PauseKind
+from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.lifecycle.consumers import lag, resume_after
 from outbox_core.telemetry.meters import REST, Failure
 from outbox_core.telemetry.metrics import ActiveAlarm, Activity, first_of, is_number, longest_of, sequence_or_zero

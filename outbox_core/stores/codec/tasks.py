@@ -6,17 +6,17 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
-from outbox_core.effects.call_messages import ENCODED
-from outbox_core.effects.model import ACCUMULATE, LAUNCH, PROJECTION, TASK
-from outbox_core.effects.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
-from outbox_core.effects.paths import OPEN_WAIT, split_label
-from outbox_core.effects.states import State
-from outbox_core.effects.steps import StepKind, wait_target
-from outbox_core.effects.stored import EVENT_FIELDS, OUTPUT_ENTRIES, OUTPUT_TEXTS
+from outbox_core.engine.model.call_messages import ENCODED
+from outbox_core.engine.model.effect import ACCUMULATE, LAUNCH, PROJECTION, TASK
+from outbox_core.engine.model.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import EVENT_FIELDS, OUTPUT_ENTRIES, OUTPUT_TEXTS
+from outbox_core.engine.store.queues_codec import in_queue
+from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
+from outbox_core.engine.workflows.paths import OPEN_WAIT, split_label
+from outbox_core.engine.workflows.paths_codec import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
+from outbox_core.engine.workflows.steps import StepKind, wait_target
 from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.codec.paths import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
-from outbox_core.stores.codec.queues import in_queue
-from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE
 from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState
 

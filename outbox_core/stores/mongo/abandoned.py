@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from pymongo.driver_info import DriverInfo
 
-from outbox_core.effects.revocations import LONGEST_TRANSACTION
-from outbox_core.effects.workers import PEER_FOR, RECORD_INTERVAL, SILENT_AFTER
-from outbox_core.stores.codec.workers import WORKERS
+from outbox_core.engine.model.workers import PEER_FOR, RECORD_INTERVAL, SILENT_AFTER
+from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
+from outbox_core.engine.store.workers_codec import WORKERS
 from outbox_core.stores.mongo.client import LOCAL, server_now
 from outbox_core.stores.mongo.errors import translated
 

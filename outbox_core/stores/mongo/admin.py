@@ -15,15 +15,15 @@ from pymongo.errors import OperationFailure, PyMongoError
 
 from outbox_core.common.ids import is_id, join_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS
-from outbox_core.effects.model import RESTORED, TASK
-from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.effects.states import QUARANTINE, UNFINISHED, State
+from outbox_core.engine.model.effect import RESTORED, TASK
+from outbox_core.engine.model.outcomes import TransitionValues
+from outbox_core.engine.model.states import QUARANTINE, UNFINISHED, State
+from outbox_core.engine.store.transitions_codec import edge_filter, edge_update
 from outbox_core.errors import AccessDeniedError, ConfigurationError, TransientError
 from outbox_core.events.subscriptions import BOARD_MODE
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.audit import audit_document
 from outbox_core.stores.codec.lifecycle import LETTERS
-from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, server_now
 from outbox_core.stores.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.effects.operator_request import OperatorRequest
+    from outbox_core.admin.operator_request import OperatorRequest
 
 COLLECTIONS = sorted({"schema_versions", *(one.name for step in STEPS for one in step.collections)})
 _APPLICATION = {

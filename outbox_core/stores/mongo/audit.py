@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.store import AuditRecord
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.workers_codec import WORKERS, decode_workers
 from outbox_core.errors import AccessDeniedError
-from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.workers import WORKERS, decode_workers
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.tasks.started import started_ids
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.effects.workers import Worker
+    from outbox_core.engine.model.workers import Worker
 
 MAX_CLAIMED = 25_000
 _FIELDS = [

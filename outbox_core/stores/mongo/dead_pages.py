@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.admin.dead_letters import LetterGroup
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.dead_letters import LetterGroup
-from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
+from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
 from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.errors import translated
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from bson.raw_bson import RawBSONDocument
     from pymongo.collection import Collection
 
-    from outbox_core.effects.dead_letters import DeadFilter, LetterKind, LetterPosition
+    from outbox_core.admin.dead_letters import DeadFilter, LetterKind, LetterPosition
 
 STRETCH = 50_000
 _FIRST_LOOK = 10

@@ -9,7 +9,7 @@ from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import ALL_TENANTS, is_id
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.workers import Service
+from outbox_core.engine.model.workers import Service
 from outbox_core.events.store import Declaration, DeclarationState
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.events.versions import versions_of

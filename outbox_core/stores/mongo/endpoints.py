@@ -10,10 +10,10 @@ from pymongo import UpdateOne
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.states import State
-from outbox_core.effects.stored_queues import endpoint_of, unlimited_queue
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import endpoint_of, unlimited_queue
+from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import RetryLater
-from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX

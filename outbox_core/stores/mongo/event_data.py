@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import SHORTEST_RETENTION
-from outbox_core.effects.causes import is_batch_source
-from outbox_core.effects.chunks import CHUNK_CHECK
-from outbox_core.effects.model import DEAD_EVENT
-from outbox_core.effects.outcomes import DISCARDED, TransitionValues
-from outbox_core.effects.states import DISCARD, State
+from outbox_core.engine.model.causes import is_batch_source
+from outbox_core.engine.model.chunks import CHUNK_CHECK
+from outbox_core.engine.model.effect import DEAD_EVENT
+from outbox_core.engine.model.outcomes import DISCARDED, TransitionValues
+from outbox_core.engine.model.states import DISCARD, State
+from outbox_core.engine.store.chunks import CHUNKS, KEPT_UNTIL, unlisted_chunks
+from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
+from outbox_core.engine.store.transitions_codec import edge_filter, edge_update
 from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.codec.effects import EFFECTS, RUNS
-from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.documents import ids_of
-from outbox_core.stores.mongo.effects.chunks import CHUNKS, KEPT_UNTIL, unlisted_chunks
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import called_task_id, of_events
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
 
 _ERASED = "(erased)"

@@ -10,12 +10,16 @@ from outbox_core.common.ids import ALL_TENANTS, dead_event_key, is_id, join_key,
 from outbox_core.common.limits import MAX_EVENT_BATCH
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.common.scanning import note_scanned
-from outbox_core.effects.causes import CAUSE, PUBLISHER, SOURCE, is_batch_source
-from outbox_core.effects.model import Attributes
-from outbox_core.effects.places import root_key
-from outbox_core.effects.staged import EVENTS_KEY
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.keys.staged import EVENTS_KEY
+from outbox_core.engine.model.causes import CAUSE, PUBLISHER, SOURCE, is_batch_source
+from outbox_core.engine.model.effect import Attributes
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
+from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
+from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
+from outbox_core.engine.workflows.chords_codec import CHORDS
+from outbox_core.engine.workflows.places import root_key
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.search import (
     ChordBody,
@@ -27,13 +31,9 @@ from outbox_core.events.search import (
     StagedPosition,
 )
 from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.codec.chords import CHORDS
-from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.events import decode_journal
-from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import decode_leniently, ids_of, raw, whole_number
-from outbox_core.stores.mongo.effects.chunks import CHUNKS, unlisted_chunks
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.events import decode_entry
 from outbox_core.stores.mongo.features import UnlessIndexIsPending

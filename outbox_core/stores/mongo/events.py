@@ -10,7 +10,7 @@ from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import FILL_TIME, MAX_COMMAND_ROWS, MAX_EVENT_BATCH
-from outbox_core.effects.model import BOARD
+from outbox_core.engine.model.effect import BOARD
 from outbox_core.errors import EventConflictError, InvalidInputError, TransientError, UnstorableRowError
 from outbox_core.events.model import Event, Horizon, LogEntry, Undecodable
 from outbox_core.events.store import JOURNAL_ITEMS, Allocation, Cursor, Head, JournalEntry

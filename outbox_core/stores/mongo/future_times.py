@@ -8,22 +8,22 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from outbox_core.common.ids import ALL_TENANTS, TASKS, join_key
 from outbox_core.common.payload import stored_time
-from outbox_core.effects.limits import RESERVED_FOR
-from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.server_clock import CLOCK_TOLERANCE, Timed
-from outbox_core.effects.states import State
+from outbox_core.engine.limits.limiters import RESERVED_FOR
+from outbox_core.engine.limits.limiters_codec import LIMITERS
+from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE, Timed
+from outbox_core.engine.model.states import State
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.polling import SCHEDULES
+from outbox_core.engine.store.transitions_codec import LAST_DATE, NOW
+from outbox_core.engine.store.workers_codec import WORKERS
 from outbox_core.events.subscriptions import CatchUp
-from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.lifecycle import CURSORS
-from outbox_core.stores.codec.limiters import LIMITERS
-from outbox_core.stores.codec.transitions import LAST_DATE, NOW
-from outbox_core.stores.codec.workers import WORKERS
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.polling import SCHEDULES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

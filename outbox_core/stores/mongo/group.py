@@ -12,13 +12,13 @@ from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError
 
 from outbox_core.common.ids import ALL_TENANTS
+from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.errors import InvariantError
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.subscriptions import Subscription, by_id, with_all_tenants
 from outbox_core.store import MAX_SUBSCRIPTIONS, LaunchData, Undrained
 from outbox_core.stores.codec.events import new_cursor
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
-from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.events import CURSOR_FIELDS, MongoDrainProgress, decode_entry
 from outbox_core.stores.mongo.inserts import insert_all
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.effects.pauses import Scope
+    from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.events.store import Cursor, JournalEntry
     from outbox_core.store import IdsByTenant
     from outbox_core.stores.mongo.pause_changes import MongoPauses

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from outbox_core.effects.states import LIVE, State
+from outbox_core.engine.model.states import LIVE, State
 
 BY_ID = [("_id", 1)]
 """Hint for all writes by id. Without it, the planner picks the `live` index and scans every live effect."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text, stored_time
-from outbox_core.effects.model import LAUNCH
-from outbox_core.effects.outcomes import RunRecord
-from outbox_core.effects.stored import StoredEffect
-from outbox_core.stores.codec.effects import EFFECTS, RUNS
+from outbox_core.engine.model.effect import LAUNCH
+from outbox_core.engine.model.outcomes import RunRecord
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.features import UnlessIndexIsPending

@@ -15,7 +15,7 @@ import pymongo
 from pymongo import WriteConcern
 from pymongo.read_preferences import Primary
 
-from outbox_core.effects.states import State
+from outbox_core.engine.model.states import State
 from outbox_core.errors import TransientError, WriteConflictError
 from outbox_core.stores.mongo.client import LOCAL
 from outbox_core.stores.mongo.errors import has_timed_out, translated

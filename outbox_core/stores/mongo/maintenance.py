@@ -12,21 +12,21 @@ from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError, OperationFailure, PyMongoError
 
 from outbox_core.common.ids import ALL_TENANTS, is_id
-from outbox_core.effects.chunks import CHUNK_CHECK
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.states import LIVE, UNFINISHED, State
+from outbox_core.engine.model.chunks import CHUNK_CHECK
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.states import LIVE, UNFINISHED, State
+from outbox_core.engine.store.chunks import CHUNKS, KEPT_UNTIL
+from outbox_core.engine.store.due_queues import DueQueues, distinct_values
+from outbox_core.engine.store.effects_codec import EFFECTS, revocation_times
+from outbox_core.engine.store.leases import MongoLeases
+from outbox_core.engine.store.transitions_codec import LAST_DATE, NOW
+from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.lifecycle.consumers import LetterState
-from outbox_core.stores.codec.chords import CHORDS
-from outbox_core.stores.codec.effects import EFFECTS, revocation_times
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
-from outbox_core.stores.codec.transitions import LAST_DATE, NOW
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, is_stand_in, server_now
-from outbox_core.stores.mongo.due_queues import DueQueues, distinct_values
-from outbox_core.stores.mongo.effects.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
-from outbox_core.stores.mongo.leases import MongoLeases
 from outbox_core.stores.mongo.lifecycle.due import due_consumers
 from outbox_core.stores.mongo.retention import MongoRetention
 from outbox_core.stores.mongo.schema import apply_steps, pending_steps

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS, is_id, join_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.matches import call_id_of, may_be_call_id
-from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
-from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
+from outbox_core.engine.model.matches import call_id_of, may_be_call_id
+from outbox_core.engine.model.states import UNFINISHED, State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.workers_codec import WORKERS
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.subscriptions import DIRECT, TASK_ORIGIN
 from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.workers import WORKERS
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.features import UnlessIndexIsPending

@@ -12,13 +12,19 @@ from bson import MinKey
 from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError, PyMongoError
 
+from outbox_core.admin.dead_letters import LetterKind
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.dead_letters import LetterKind
-from outbox_core.effects.model import DEAD_EVENT
-from outbox_core.effects.staged import EVENTS_KEY
-from outbox_core.effects.states import LIVE, State
-from outbox_core.effects.stored_queues import ENDPOINT, broker_queue, is_left_queue, is_separate, limiter_key
+from outbox_core.engine.keys.staged import EVENTS_KEY
+from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.model.effect import DEAD_EVENT
+from outbox_core.engine.model.states import LIVE, State
+from outbox_core.engine.model.stored_queues import ENDPOINT, broker_queue, is_left_queue, is_separate, limiter_key
+from outbox_core.engine.pauses.pauses_codec import PAUSES
+from outbox_core.engine.store.due_queues import distinct_values
+from outbox_core.engine.store.joins import aggregate_given
+from outbox_core.engine.store.polling import SCHEDULES
+from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW, before_now
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.base import prefix_range
@@ -34,17 +40,11 @@ from outbox_core.stores.codec.metrics import (
     progress_of,
     summarized,
 )
-from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.codec.task_runs import TOTALS, Period, activity_increments, total_increments, totals_of
-from outbox_core.stores.codec.transitions import FIRST_DATE, NOW, before_now
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
-from outbox_core.stores.mongo.due_queues import distinct_values
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
-from outbox_core.stores.mongo.joins import aggregate_given
-from outbox_core.stores.mongo.limiters import MongoLimiters
-from outbox_core.stores.mongo.polling import SCHEDULES
 from outbox_core.stores.mongo.schema import pending_steps
 from outbox_core.stores.mongo.task_counts import TaskCounter
 from outbox_core.stores.mongo.task_data.erasing import forget_failures

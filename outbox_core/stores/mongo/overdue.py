@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id
-from outbox_core.effects.flow import BACKFILL_RANK
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
-from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.transitions import FIRST_DATE
+from outbox_core.engine.model.flow import BACKFILL_RANK
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.transitions_codec import FIRST_DATE
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import LIVE_STATES

@@ -7,7 +7,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from pymongo import ReturnDocument
 
 from outbox_core.common.ids import ALL_TENANTS, TASKS, is_id, join_key
-from outbox_core.effects.pauses import (
+from outbox_core.engine.model.states import State
+from outbox_core.engine.pauses.pauses_codec import (
+    IS_OVER,
+    PAUSES,
+    SUBSCRIPTION_KINDS,
+    TENANT_MARKED,
+    PauseDocument,
+    lifted_pauses,
+)
+from outbox_core.engine.pauses.pauses_mongo import ACTIVE, MongoPauseReads
+from outbox_core.engine.pauses.scopes import (
     AUDIT_PAUSED,
     AUDIT_RESUMED,
     MARKS,
@@ -20,23 +30,13 @@ from outbox_core.effects.pauses import (
     may_hold_tasks,
     scopes_of_subscription,
 )
-from outbox_core.effects.states import State
+from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import InvariantError, SubscriptionNotFoundError
 from outbox_core.stores.codec.lifecycle import CURSORS
-from outbox_core.stores.codec.pauses import (
-    IS_OVER,
-    PAUSES,
-    SUBSCRIPTION_KINDS,
-    TENANT_MARKED,
-    PauseDocument,
-    lifted_pauses,
-)
-from outbox_core.stores.codec.transitions import NOW, before_now
 from outbox_core.stores.mongo.audit import audited, write_audit
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.pauses import ACTIVE, MongoPauseReads
 from outbox_core.stores.mongo.transactions import session_of, transacted
 
 if TYPE_CHECKING:
@@ -46,10 +46,10 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
     from pymongo.database import Database
 
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.stores.mongo.inserts import Rejection
     from outbox_core.stores.mongo.transactions import MongoTransactions

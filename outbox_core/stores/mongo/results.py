@@ -5,11 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
-from outbox_core.effects.stored_values import StoredValue
-from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.results import FORGET, RESULTS, TASK_FIELDS, forget_filter, tasks_filter, value_document
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.stored_values import StoredValue
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.results_codec import (
+    FORGET,
+    RESULTS,
+    TASK_FIELDS,
+    forget_filter,
+    tasks_filter,
+    value_document,
+)
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID

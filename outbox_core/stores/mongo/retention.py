@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import dead_event_key, is_id, join_key, split_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.system import SystemClock
-from outbox_core.effects.states import State
+from outbox_core.engine.model.states import State
+from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import MongoEventSearch
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
 
 _TOMBSTONE_AGE = timedelta(days=1)
 """A tombstone refuses a stalled writer's late insert, so a shorter retention keeps it."""

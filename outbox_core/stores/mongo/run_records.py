@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 from pymongo import UpdateMany
 
 from outbox_core.common.ids import ID_PATTERN
-from outbox_core.effects.matches import call_id_of
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.outcomes import ENQUEUED
-from outbox_core.effects.states import State
-from outbox_core.effects.unique import receipt_key
+from outbox_core.engine.keys.unique import receipt_key
+from outbox_core.engine.model.matches import call_id_of
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.outcomes import ENQUEUED
+from outbox_core.engine.model.states import State
+from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
+from outbox_core.engine.store.results_codec import RESULTS
+from outbox_core.engine.store.runs_codec import LAUNCHED, split_launch_id
+from outbox_core.engine.store.transitions_codec import NOW, own_entry
 from outbox_core.events.run_records import StoredRun
-from outbox_core.stores.codec.effects import EFFECTS, RUNS
-from outbox_core.stores.codec.results import RESULTS
-from outbox_core.stores.codec.runs import LAUNCHED, split_launch_id
-from outbox_core.stores.codec.transitions import NOW, own_entry
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import called_task_id

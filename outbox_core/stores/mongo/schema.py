@@ -18,14 +18,14 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.common.system import SystemClock
-from outbox_core.effects.causes import CAUSE, PUBLISHER, SOURCE
-from outbox_core.effects.limits import LIMITER_TTL
-from outbox_core.effects.model import BOARD, LAUNCH, PROJECTION, TASK
-from outbox_core.effects.states import LIVE, UNFINISHED, State
-from outbox_core.effects.workers import WORKER_TTL
+from outbox_core.engine.keys.named_codec import LACKS_KEYS, NAMED_POSITION
+from outbox_core.engine.limits.limiters import LIMITER_TTL
+from outbox_core.engine.model.causes import CAUSE, PUBLISHER, SOURCE
+from outbox_core.engine.model.effect import BOARD, LAUNCH, PROJECTION, TASK
+from outbox_core.engine.model.states import LIVE, UNFINISHED, State
+from outbox_core.engine.model.workers import WORKER_TTL
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
-from outbox_core.stores.codec.named import LACKS_KEYS, NAMED_POSITION
 from outbox_core.stores.mongo.errors import REFUSALS, translated
 from outbox_core.stores.mongo.features import require_fit, required_features
 from outbox_core.stores.mongo.index_builds import read_indexes

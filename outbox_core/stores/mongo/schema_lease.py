@@ -12,7 +12,7 @@ from pymongo.errors import PyMongoError
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.system import SystemClock, SystemEntropy
-from outbox_core.stores.codec.transitions import NOW
+from outbox_core.engine.store.transitions_codec import NOW
 
 if TYPE_CHECKING:
     from pymongo.database import Database

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, is_id, join_key, task_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.model import PROJECTION, TASK
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.effect import PROJECTION, TASK
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
-from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.tasks import (
     candidate_ranges,
     error_filter,
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.effects.outcomes import RunRecord
+    from outbox_core.engine.model.outcomes import RunRecord
     from outbox_core.tasks.parameters import KnownParameters
     from outbox_core.tasks.scan import TaskScan
 

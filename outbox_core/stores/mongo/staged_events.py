@@ -13,14 +13,14 @@ from pymongo.read_concern import ReadConcern
 from outbox_core.common.ids import require_own
 from outbox_core.common.limits import BLOCKED_WRITE_TIME
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.staged import EVENTS_KEY
-from outbox_core.effects.states import RELAY_STAGED, UNSTAGE, State
+from outbox_core.engine.keys.staged import EVENTS_KEY
+from outbox_core.engine.keys.staged_codec import first_batch, next_positions, relayed_update, unstage_update
+from outbox_core.engine.model.states import RELAY_STAGED, UNSTAGE, State
+from outbox_core.engine.store.effects_codec import EFFECTS, task_document
+from outbox_core.engine.store.transitions_codec import NOW, edge_filter
 from outbox_core.errors import InvalidInputError, InvariantError, TransientError
 from outbox_core.events.store import Allocation, StagedEvent, Stop
-from outbox_core.stores.codec.effects import EFFECTS, task_document
 from outbox_core.stores.codec.events import decode_allocation, encode_event
-from outbox_core.stores.codec.staged import first_batch, next_positions, relayed_update, unstage_update
-from outbox_core.stores.codec.transitions import NOW, edge_filter
 from outbox_core.stores.mongo.client import LINEARIZABLE, LOCAL, TOLERANT
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.events import MOVED, allocating, update_counter
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import Entropy
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.events.model import Event
 
 _SNAPSHOT = ReadConcern("snapshot")

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from pymongo import ASCENDING, DESCENDING
 
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.model import LAUNCH
-from outbox_core.effects.outcomes import ENQUEUED
-from outbox_core.effects.states import State
-from outbox_core.stores.codec.effects import EFFECTS, RUNS
+from outbox_core.engine.model.effect import LAUNCH
+from outbox_core.engine.model.outcomes import ENQUEUED
+from outbox_core.engine.model.states import State
+from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.stores.mongo.admin import COLLECTIONS
 from outbox_core.stores.mongo.client import TOLERANT, server_now
 from outbox_core.stores.mongo.errors import translated

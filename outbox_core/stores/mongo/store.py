@@ -6,6 +6,8 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS, require_id
+from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.store.workers import MongoWorkers
 from outbox_core.errors import InvariantError
 from outbox_core.store import TenantStore
 from outbox_core.stores.mongo.audit import MongoAuditLog
@@ -20,7 +22,6 @@ from outbox_core.stores.mongo.future_times import MongoFutureTimes
 from outbox_core.stores.mongo.group import MongoGroup
 from outbox_core.stores.mongo.lifecycle.consumers import MongoConsumers
 from outbox_core.stores.mongo.lifecycle.stream import MongoLifecycleStream
-from outbox_core.stores.mongo.limiters import MongoLimiters
 from outbox_core.stores.mongo.maintenance import MongoMaintenance
 from outbox_core.stores.mongo.metrics import MongoMetricsStore
 from outbox_core.stores.mongo.pause_changes import MongoPauses
@@ -34,7 +35,6 @@ from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, Subscript
 from outbox_core.stores.mongo.task_data.store import MongoTenantTasks
 from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
 from outbox_core.stores.mongo.tenant_data import MongoTenantData
-from outbox_core.stores.mongo.workers import MongoWorkers
 from outbox_core.stores.mongo.workflows import MongoWorkflows
 from outbox_core.stores.mongo.write_probe import MongoWriteProbe
 from outbox_core.tasks.parameters import KnownParameters

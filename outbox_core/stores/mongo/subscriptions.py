@@ -11,7 +11,8 @@ from bson.raw_bson import RawBSONDocument
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import ALL_TENANTS, join_key, require_own
-from outbox_core.effects.pauses import BOT_MARKS
+from outbox_core.engine.pauses.scopes import BOT_MARKS
+from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.subscriptions import (
     EDITABLE,
@@ -30,7 +31,6 @@ from outbox_core.stores.codec.events import (
     readable_subscriptions,
     subscription_or_error,
 )
-from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.endpoints import release_deliveries
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
     from pymongo.database import Database
 
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.common.system import Clock
-    from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.pauses import Scope
+    from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.events.model import Horizon
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.stores.mongo.pause_changes import MongoPauses

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text
 from outbox_core.common.system import SystemClock
-from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.stores.mongo.claimed import Claimed, read_claimed
 from outbox_core.stores.mongo.matches import MongoMatches
 from outbox_core.tasks.states import TaskState, task_state

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import is_id
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.polling import SCHEDULES
+from outbox_core.engine.store.transitions_codec import FIRST_DATE
 from outbox_core.errors import InvalidInputError
-from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.transitions import FIRST_DATE
 from outbox_core.stores.mongo.client import TOLERANT, database_of
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.polling import SCHEDULES
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:

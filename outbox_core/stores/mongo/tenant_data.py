@@ -11,15 +11,15 @@ import pymongo
 
 from outbox_core.common.ids import ALL_TENANTS, OWN_TASKS, TASKS, task_key
 from outbox_core.common.payload import stored_ids
-from outbox_core.effects.ending import FORGET_RESULTS
-from outbox_core.effects.model import TASK
-from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.limits.limiters_codec import OPERATED
+from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.model.states import UNFINISHED, State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.effects_codec import EFFECTS, REVOCATIONS, RUNS
+from outbox_core.engine.store.results_codec import RESULTS, result_key
+from outbox_core.engine.workflows.chords_codec import CHORDS
+from outbox_core.engine.workflows.ending import FORGET_RESULTS
 from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.codec.chords import CHORDS
-from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS
-from outbox_core.stores.codec.limiters import OPERATED
-from outbox_core.stores.codec.results import RESULTS, result_key
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated

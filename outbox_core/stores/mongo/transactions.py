@@ -12,7 +12,7 @@ from pymongo.read_preferences import Primary
 
 from outbox_core.common.limits import BLOCKED_WRITE_TIME
 from outbox_core.common.wait_budget import allowed_wait, reserve_pause
-from outbox_core.effects.replaying import refuse_replayed_write
+from outbox_core.engine.run.replaying import refuse_replayed_write
 from outbox_core.errors import (
     ContentionError,
     EventConflictError,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.model import TASK
-from outbox_core.effects.stored import StoredEffect
-from outbox_core.stores.codec.chords import CHORDS, chord_key
-from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.workflows.chords_codec import CHORDS, chord_key
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 

@@ -6,9 +6,9 @@ import inspect
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.effects.batch_writes import note_batch_write
-from outbox_core.effects.replaying import refuse_replayed_write
-from outbox_core.effects.running import CheckedTransaction, current_transaction
+from outbox_core.engine.run.batch_writes import note_batch_write
+from outbox_core.engine.run.replaying import refuse_replayed_write
+from outbox_core.engine.run.running import CheckedTransaction, current_transaction
 from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ import pymongo
 from bson import ObjectId
 from pymongo.errors import OperationFailure, PyMongoError
 
-from outbox_core.effects.write_refusals import WriteRefusal
+from outbox_core.admin.write_refusals import WriteRefusal
 from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.mongo.client import DURABLE, LINEARIZABLE, is_stand_in
 from outbox_core.stores.mongo.errors import as_outbox_error, is_contention, translated

@@ -7,8 +7,8 @@ from dataclasses import asdict, fields
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.dead_letters import LetterGroup, LetterKind
-from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED
+from outbox_core.admin.dead_letters import LetterGroup, LetterKind
+from outbox_core.engine.pauses.scopes import AUDIT_PAUSED, AUDIT_RESUMED
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, LeaseLostError, LetterNotFoundError
 from outbox_core.lifecycle import states
 from outbox_core.lifecycle.consumers import (
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from datetime import timedelta
 
+    from outbox_core.admin.dead_letters import DeadFilter, LetterPosition
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import DeadFilter, LetterPosition
-    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.lifecycle.events import StreamEntry
     from outbox_core.stores.postgres.database import Queries, Row
 

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.running import assigned
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.stores.postgres.callers import greenlets
 

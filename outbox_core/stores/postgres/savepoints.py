@@ -10,7 +10,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.user_code import is_loaded_instance
-from outbox_core.effects.running import assigned
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError
 from outbox_core.stores.postgres.callers import async_caller_of, caller_of
 

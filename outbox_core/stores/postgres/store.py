@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS, is_id, require_id
-from outbox_core.effects.pauses import Pause, PauseKind, Scope
+from outbox_core.engine.pauses.scopes import Pause, PauseKind, Scope
 from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.metrics import active_alarm_of
 from outbox_core.stores.postgres.calls import PostgresCalls

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from outbox_core.boards.model import Card
 from outbox_core.common.user_code import is_loaded_instance
-from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import (
     AccessDeniedError,
     ConfigurationError,

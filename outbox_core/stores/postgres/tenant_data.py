@@ -12,7 +12,7 @@ from outbox_core.stores.postgres.receipts import has_receipts
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.effects.operator_request import OperatorRequest
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.stores.postgres.database import Database
 
 _PAGE = 5_000

@@ -11,10 +11,10 @@ from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.chunks import KEPT, chunk_ids, distinct, packed, split, unpacked
-from outbox_core.effects.model import STORE_CALLS, NewTask, Origin
-from outbox_core.effects.places import Place
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.chunks import KEPT, chunk_ids, distinct, packed, split, unpacked
+from outbox_core.engine.model.effect import STORE_CALLS, NewTask, Origin
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.workflows.places import Place
 from outbox_core.tasks.sql.rows import decode_calls, encode_row
 
 if TYPE_CHECKING:

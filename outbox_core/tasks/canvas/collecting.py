@@ -17,8 +17,8 @@ from celery.canvas import group
 from outbox_core.common.ids import as_id
 from outbox_core.common.redaction import REDACTED, redact_arguments
 from outbox_core.common.user_code import positional_parameters
-from outbox_core.effects.model import PUBLISH
-from outbox_core.effects.running import acting_for, assigned, current_tenant
+from outbox_core.engine.model.effect import PUBLISH
+from outbox_core.engine.run.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
 from outbox_core.tasks.canvas.signatures import first_durable, task_of
@@ -40,7 +40,7 @@ from outbox_core.tasks.waits import NotTakenError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
 
 _logger = logging.getLogger("outbox.run")
 _SUBSCRIPTIONS_PER_DEADLINE = 200

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from contextlib import AbstractContextManager
 
-    from outbox_core.effects.chords import Chord
+    from outbox_core.engine.workflows.chords import Chord
     from outbox_core.tasks.current import CurrentAttempt
 
 

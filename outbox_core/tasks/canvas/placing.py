@@ -7,8 +7,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_event_id
-from outbox_core.effects.chords import END, ChordStarted, task_ids
-from outbox_core.effects.places import Place, root_key, stored_place
+from outbox_core.engine.workflows.chords import END, ChordStarted, task_ids
+from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold
 from outbox_core.tasks.canvas.signatures import task_of
 from outbox_core.tasks.current import current_attempt
@@ -17,7 +17,7 @@ from outbox_core.tasks.task import calling_task, is_durable
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.tasks.canvas.plans import Signature
 
 _RELATING = ("root_id", "parent_id", "group_id", "chain", "link", "link_error", "replaced_task_nesting")

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.ending import continuing
-from outbox_core.effects.states import State
-from outbox_core.effects.unread import report_unread_signals
+from outbox_core.engine.model.states import State
+from outbox_core.engine.workflows.ending import continuing
+from outbox_core.engine.workflows.unread import report_unread_signals
 from outbox_core.tasks.canvas.signatures import walk
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.chords import ChordHead
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.workflows.chords import ChordHead
     from outbox_core.store import TenantStore
 
 

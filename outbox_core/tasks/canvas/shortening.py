@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from kombu.exceptions import DecodeError
 
-from outbox_core.effects.chunks import is_large
-from outbox_core.effects.places import stored_place
+from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.workflows.places import stored_place
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.tasks.canvas.plans import listed, unfold
 from outbox_core.tasks.canvas.signatures import chord_mark
 from outbox_core.tasks.serialization import decode_message, encode_message, serializer_name, without_signatures
 
 if TYPE_CHECKING:
-    from outbox_core.effects.chords import Chord
+    from outbox_core.engine.workflows.chords import Chord
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.task import DurableTask
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.chords import ChordStarted, task_ids
+from outbox_core.engine.workflows.chords import ChordStarted, task_ids
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.plans import inside, unfold
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.tasks.canvas.plans import Signature
 
 MAX_MEMBERS = 100_000

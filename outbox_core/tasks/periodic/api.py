@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from outbox_core.base import OutboxBase
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.running import current_tenant
+from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.sending.joining import transaction_of

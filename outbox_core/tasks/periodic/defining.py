@@ -12,7 +12,7 @@ from celery.utils.functional import maybe_list
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.django_schemas import schema_headers
-from outbox_core.effects.chunks import is_large
+from outbox_core.engine.model.chunks import is_large
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import walk
 from outbox_core.tasks.internals import default_options, receivers_of
@@ -28,7 +28,7 @@ from outbox_core.tasks.task import is_durable, overrides, remote_task
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
 
 _TRACERS = ("opentelemetry.", "ddtrace.", "sentry_sdk.")
 _MAX_CATCH_UP = 1_000

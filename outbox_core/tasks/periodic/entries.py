@@ -17,7 +17,7 @@ from celery.beat import BeatLazyFunc
 
 from outbox_core.common.ids import as_id, join_key, require_id, task_bot_id
 from outbox_core.common.redaction import redact_text
-from outbox_core.effects.model import DEFAULT_TENANT, NewTask
+from outbox_core.engine.model.effect import DEFAULT_TENANT, NewTask
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.periodic.defining import catch_up_count, scheduled_call, skipped_code, zone_of
 from outbox_core.tasks.periodic.firing import Entries, Entry

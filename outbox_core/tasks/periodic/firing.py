@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.common.ids import task_key
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.terminal import printable
-from outbox_core.effects.hints import hint_tasks
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.states import State
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.model.hints import hint_tasks
+from outbox_core.engine.model.states import State
 from outbox_core.errors import ContentionError, OutboxError, TransientError, UnreachableError, is_outage
 from outbox_core.events.transaction import open_transaction
 from outbox_core.tasks.display import one_line
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.tasks.periodic.stored import Definition, Record

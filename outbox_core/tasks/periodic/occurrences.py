@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID, uuid5
 
 from outbox_core.common.cron import time_zone
-from outbox_core.effects.order import in_ms
-from outbox_core.effects.workers import belongs_to_sender
+from outbox_core.engine.model.order import in_ms
+from outbox_core.engine.model.workers import belongs_to_sender
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.tasks.periodic.stored import MAX_RECENT, Outcome, Record
 from outbox_core.tasks.sql.rows import decode_row
@@ -20,8 +20,8 @@ from outbox_core.tasks.sql.rows import decode_row
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.workers import WorkerStore
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.workers import WorkerStore
     from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule
     from outbox_core.tasks.periodic.timing import Timing

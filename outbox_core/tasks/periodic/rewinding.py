@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import TASKS
 from outbox_core.common.payload import stored_time
-from outbox_core.effects.server_clock import CLOCK_TOLERANCE
+from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.schedules import REPEATS_UNTIL, Schedule
 from outbox_core.tasks.periodic.stored import StoredSchedule

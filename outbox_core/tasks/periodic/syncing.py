@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, split_key
-from outbox_core.effects.workers import CODE_FIELDS, GONE_AFTER
+from outbox_core.engine.model.workers import CODE_FIELDS, GONE_AFTER
 from outbox_core.tasks.periodic.saving import defined, readable, write
 from outbox_core.tasks.periodic.stored import ENTRIES, digest
 

@@ -15,7 +15,7 @@ from outbox_core.tasks.task import is_durable
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.workers import Service
+    from outbox_core.engine.model.workers import Service
     from outbox_core.tasks.periodic.stored import Definition
 
 

@@ -24,10 +24,8 @@ from celery.exceptions import (
 )
 
 from outbox_core.common.user_code import reraise_shutdown
-from outbox_core.effects.cancellation import StopCheck
-from outbox_core.effects.chunks import is_large
-from outbox_core.effects.coroutines import current_body
-from outbox_core.effects.outcomes import (
+from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.model.outcomes import (
     Delivered,
     Dropped,
     Failed,
@@ -37,7 +35,9 @@ from outbox_core.effects.outcomes import (
     Suspended,
     overdue_text,
 )
-from outbox_core.effects.running import assigned, current_transaction
+from outbox_core.engine.run.cancellation import StopCheck
+from outbox_core.engine.run.coroutines import current_body
+from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.errors import (
     BotOverstayedError,
     ClaimLostError,
@@ -65,9 +65,9 @@ from outbox_core.tasks.task import around_body, outbox_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.chunks import Chunk
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.chunks import Chunk
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.worker_state import WorkerState
     from outbox_core.tasks.task import DurableTask

@@ -16,13 +16,13 @@ from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded, TimeLimitExc
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.user_code import reraise_shutdown
-from outbox_core.effects.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
-from outbox_core.effects.batches import BatchCall, Fails, Succeeds, mark_rest, size_after_error
-from outbox_core.effects.cancellation import StopCheck
-from outbox_core.effects.causes import caused_by, current_cause
-from outbox_core.effects.flow import Placement
-from outbox_core.effects.outcomes import Crashed, Postponed, Rerouted, Retried
-from outbox_core.effects.running import assigned, contended, current_transaction
+from outbox_core.engine.model.batches import BatchCall, Fails, Succeeds, mark_rest, size_after_error
+from outbox_core.engine.model.causes import caused_by, current_cause
+from outbox_core.engine.model.flow import Placement
+from outbox_core.engine.model.outcomes import Crashed, Postponed, Rerouted, Retried
+from outbox_core.engine.run.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
+from outbox_core.engine.run.cancellation import StopCheck
+from outbox_core.engine.run.running import assigned, contended, current_transaction
 from outbox_core.errors import (
     BotOverstayedError,
     EventConflictError,
@@ -52,9 +52,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from datetime import timedelta
 
-    from outbox_core.effects.batches import Mark
-    from outbox_core.effects.job import Job
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.batches import Mark
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.tasks.running.claimed import ClaimedTask
 
     Begin = Callable[[ClaimedTask], tuple[Any, dict[str, Any]] | Outcome]

@@ -8,15 +8,14 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
-from outbox_core.effects.batch_caller import batch_caller
-from outbox_core.effects.causes import Caller, caused_by, caused_by_batch, current_caller, current_cause
-from outbox_core.effects.flow import Placement
-from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
-from outbox_core.effects.paths import PathChange
-from outbox_core.effects.runnable import drop_reason, is_paused
-from outbox_core.effects.running import acting_for, assigned, contended, current_jobs, running
-from outbox_core.effects.stored_queues import is_left_queue, is_separate, limited_queue, unlimited_queue
+from outbox_core.engine.model.causes import Caller, caused_by, caused_by_batch, current_caller, current_cause
+from outbox_core.engine.model.flow import Placement
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
+from outbox_core.engine.model.stored_queues import is_left_queue, is_separate, limited_queue, unlimited_queue
+from outbox_core.engine.run.runnable import drop_reason, is_paused
+from outbox_core.engine.run.running import acting_for, assigned, contended, current_jobs, running
+from outbox_core.engine.workflows.paths import PathChange
 from outbox_core.errors import (
     EventConflictError,
     TooLargeForCacheError,
@@ -24,6 +23,7 @@ from outbox_core.errors import (
     UnclearCommitError,
     UnstorableRowError,
 )
+from outbox_core.events.batch_caller import batch_caller
 from outbox_core.events.transaction import claim_transaction, commit_outcome, extend_lease
 
 if TYPE_CHECKING:
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.common.system import SoftLimit
-    from outbox_core.effects.job import Job
-    from outbox_core.effects.model import Claim, NewTask, StoredCall
-    from outbox_core.effects.outcomes import Outcome
-    from outbox_core.effects.pauses import Scope
-    from outbox_core.effects.steps import FailedSteps
+    from outbox_core.engine.model.effect import Claim, NewTask, StoredCall
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.workflows.steps import FailedSteps
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Stores, TenantStore
     from outbox_core.tasks.registry import TaskHandler

@@ -18,14 +18,14 @@ from celery.utils.functional import maybe_list
 from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.tracebacks import place_of
 from outbox_core.common.user_code import has_refused
-from outbox_core.effects.outcomes import (
+from outbox_core.engine.model.outcomes import (
     Dropped,
     DropReason,
     Failed,
     Postponed,
     Retried,
 )
-from outbox_core.effects.running import failure_from_exception
+from outbox_core.engine.run.running import failure_from_exception
 from outbox_core.errors import (
     RetryLater,
     RetryLaterExceededError,
@@ -35,7 +35,7 @@ from outbox_core.tasks.running.logs import RunLog
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.run_retry import RunRetry
     from outbox_core.tasks.running.run_state import RunState

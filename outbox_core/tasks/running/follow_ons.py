@@ -18,18 +18,18 @@ from celery.exceptions import (
 from outbox_core.common.checks import is_too_late
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.chords import ChordKept, check_call
-from outbox_core.effects.chunks import is_large
-from outbox_core.effects.ending import continuing, replacing_ids
-from outbox_core.effects.outcomes import (
+from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.model.outcomes import (
     Delivered,
     Dropped,
     DropReason,
     Retried,
     Suspended,
 )
-from outbox_core.effects.running import assigned, current_transaction
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.run.running import assigned, current_transaction
+from outbox_core.engine.workflows.chords import ChordKept, check_call
+from outbox_core.engine.workflows.ending import continuing, replacing_ids
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.collecting import collected
@@ -42,9 +42,9 @@ from outbox_core.tasks.task import outbox_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from outbox_core.effects.chunks import Chunk
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.chunks import Chunk
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.run_retry import RunRetry
     from outbox_core.tasks.running.run_state import RunState

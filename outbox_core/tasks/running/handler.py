@@ -21,14 +21,14 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.user_code import signature_of
-from outbox_core.effects.chunks import is_large
-from outbox_core.effects.flow import Placement
-from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
-from outbox_core.effects.outcomes import Dropped, DropReason, Failed, Rerouted
-from outbox_core.effects.runnable import drop_reason, has_expired
-from outbox_core.effects.running import assigned
-from outbox_core.effects.stored_queues import broker_queue
-from outbox_core.effects.unique import expiry
+from outbox_core.engine.keys.unique import expiry
+from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.model.effect import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
+from outbox_core.engine.model.flow import Placement
+from outbox_core.engine.model.outcomes import Dropped, DropReason, Failed, Rerouted
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.run.runnable import drop_reason, has_expired
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError, RetryLater, StrictModeError, TransientError
 from outbox_core.tasks.canvas.collecting import send_canvas
 from outbox_core.tasks.current import Canvas, current_canvas
@@ -48,8 +48,8 @@ from outbox_core.tasks.task import overrides
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.events.subscriptions import Route
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.worker_state import WorkerState

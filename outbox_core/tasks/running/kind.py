@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.job import Job
+from outbox_core.engine.model.job import Job
 from outbox_core.tasks.running.claimed import check_task, run_task, run_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.extending import Accepting
-    from outbox_core.effects.job import Finished
+    from outbox_core.engine.extending import Accepting
+    from outbox_core.engine.model.job import Finished
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Stores
 

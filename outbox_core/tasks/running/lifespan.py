@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.process import PerProcess
 from outbox_core.common.user_code import signature_of
-from outbox_core.effects.event_loop import task_loop
+from outbox_core.engine.run.event_loop import task_loop
 from outbox_core.errors import ConfigurationError, RetryLater
 
 if TYPE_CHECKING:

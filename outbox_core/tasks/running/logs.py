@@ -15,7 +15,7 @@ from celery.app import trace
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.redaction import may_have_secret, redact_text
-from outbox_core.effects.running import assigned
+from outbox_core.engine.run.running import assigned
 from outbox_core.tasks.current import current_attempt
 
 if TYPE_CHECKING:

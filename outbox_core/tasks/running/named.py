@@ -1,4 +1,4 @@
-"""Give calls by name the keys of their tasks; see `effects/named.py`."""
+"""Give calls by name the keys of their tasks; see `engine/keys/named.py`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.model import SUSPECT_ATTEMPTS
-from outbox_core.effects.store import CallKeys
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.effect import SUSPECT_ATTEMPTS
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.store.protocols import CallKeys
 from outbox_core.errors import AccessDeniedError, StrictModeError, TransientError
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.registry import handlers_of
@@ -22,9 +22,9 @@ from outbox_core.tasks.serialization import decode_message
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.model import Unique
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.workers import Worker, WorkerStore
+    from outbox_core.engine.model.effect import Unique
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.workers import Worker, WorkerStore
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.handler import Handler
     from outbox_core.tasks.task import DurableTask
@@ -89,7 +89,7 @@ class KeyGiver:
 
 def _reports(workers: WorkerStore) -> Sequence[Worker]:
     """The cache of `recent` can lack a worker that has just started, whose running calls would lose their claims."""
-    from outbox_core.effects.workers import CODE_FIELDS  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.engine.model.workers import CODE_FIELDS  # noqa: PLC0415 - a sender does not need it
 
     try:
         return workers.all(without={*CODE_FIELDS} - {"tasks", "keyed"})

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 from celery.app.task import Context
 
 from outbox_core.common.tracebacks import place_of
-from outbox_core.effects.coroutines import current_body
-from outbox_core.effects.outcomes import Suspended
-from outbox_core.effects.paths import WITHOUT_STEPS
-from outbox_core.effects.replaying import end_replay
-from outbox_core.effects.running import acting_for, assigned
-from outbox_core.effects.steps import Wait
+from outbox_core.engine.model.outcomes import Suspended
+from outbox_core.engine.run.coroutines import current_body
+from outbox_core.engine.run.replaying import end_replay
+from outbox_core.engine.run.running import acting_for, assigned
+from outbox_core.engine.workflows.paths import WITHOUT_STEPS
+from outbox_core.engine.workflows.steps import Wait
 from outbox_core.errors import BotOverstayedError, StrictModeError
 from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.headers import RESULTS_OF
@@ -28,7 +28,7 @@ from outbox_core.tasks.steps.log import Suspension
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from outbox_core.effects.steps import StepKind, StoredStep
+    from outbox_core.engine.workflows.steps import StepKind, StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.handler import Handler
     from outbox_core.tasks.running.worker_state import WorkerState

@@ -14,8 +14,8 @@ from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
 
 from outbox_core.common.wait_budget import without_budget
-from outbox_core.effects.outcomes import DropReason
-from outbox_core.effects.replaying import is_replaying
+from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import change_class
@@ -31,7 +31,7 @@ from outbox_core.tasks.waits import NotTakenError
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from outbox_core.effects.model import Revoked
+    from outbox_core.engine.model.effect import Revoked
     from outbox_core.tasks.waits import Wait
 
 

@@ -11,8 +11,8 @@ from celery.exceptions import (
 )
 
 from outbox_core.common.redaction import REDACTED, redact_arguments, redact_value
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.flow import BACKFILL_RANK
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.tasks.internals import TIME_LIMITS
 from outbox_core.tasks.sending.calls import RANK
 from outbox_core.tasks.sql.uses import raise_refusal
@@ -20,7 +20,7 @@ from outbox_core.tasks.sql.uses import raise_refusal
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.run_steps import RunSteps
     from outbox_core.tasks.task import DurableTask

@@ -6,7 +6,7 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.paths import WITHOUT_STEPS
+from outbox_core.engine.workflows.paths import WITHOUT_STEPS
 from outbox_core.errors import (
     ConfigurationError,
     InvalidInputError,
@@ -15,7 +15,7 @@ from outbox_core.tasks.sql.uses import refusal_of
 from outbox_core.tasks.steps.log import Suspension
 
 if TYPE_CHECKING:
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.run_state import RunState
     from outbox_core.tasks.running.worker_state import WorkerState

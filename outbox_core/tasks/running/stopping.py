@@ -6,17 +6,17 @@ from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.ids import ALL_TENANTS, Id, as_id, is_event_id, split_key, task_key
-from outbox_core.effects.ending import storing_revoked
-from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.matches import may_be_call_id
-from outbox_core.effects.model import DEFAULT_TENANT, Revoked
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.pauses import PAUSE_COPY_AGE
-from outbox_core.effects.revocations import LONGEST_TRANSACTION, applies, await_commit_or_polls
-from outbox_core.effects.running import current_tenant
-from outbox_core.effects.stored_queues import broker_queue
-from outbox_core.effects.unread import report_unread_signals
+from outbox_core.engine.model.effect import DEFAULT_TENANT, Revoked
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.matches import may_be_call_id
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE
+from outbox_core.engine.run.revocations import LONGEST_TRANSACTION, applies, await_commit_or_polls
+from outbox_core.engine.run.running import current_tenant
+from outbox_core.engine.workflows.ending import storing_revoked
+from outbox_core.engine.workflows.unread import report_unread_signals
 from outbox_core.errors import OutboxError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.sending.uncommitted import calls_known_as, recent_tenants
@@ -26,8 +26,8 @@ from outbox_core.tasks.sql.merged import merged_into
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
@@ -72,7 +72,7 @@ def revoke_tasks(
 def _revoke(
     store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, *, terminate: bool = False
 ) -> list[Revoked]:
-    from outbox_core.effects.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.admin.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
 
     # First, for uncommitted calls and the steps of a chain that are not stored yet.
     store.maintenance.remember_revoked([task_key(tenant_id or ALL_TENANTS, task_id) for task_id in task_ids])
@@ -128,7 +128,7 @@ def _end_revoked(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> Non
 
 def await_polls_if_unknown(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:
     """Wait until every worker has read these revocations, if one may be of an uncommitted call of any tenant."""
-    from outbox_core.effects.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.admin.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
 
     has_tenants = any(tenant_id != DEFAULT_TENANT for tenant_id in store.maintenance.tenants("", 2))
     if not has_tenants or not may_have_workers(store):

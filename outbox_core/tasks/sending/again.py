@@ -6,17 +6,17 @@ import json
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.effects.call_messages import ENCODED, read_message
-from outbox_core.effects.chunks import KEPT, LARGE, OUTLINED_ARGS
-from outbox_core.effects.flow import BACKFILL_RANK, OrderingKey
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.outcomes import DELIVERED
-from outbox_core.effects.stored_queues import broker_queue, task_of
+from outbox_core.engine.model.call_messages import ENCODED, read_message
+from outbox_core.engine.model.chunks import KEPT, LARGE, OUTLINED_ARGS
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import BACKFILL_RANK, OrderingKey
+from outbox_core.engine.model.outcomes import DELIVERED
+from outbox_core.engine.model.stored_queues import broker_queue, task_of
 from outbox_core.tasks.display import PARAMETERS, WITHOUT_CANVAS
 from outbox_core.tasks.headers import RESULTS_OF, context_headers
 
 if TYPE_CHECKING:
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
 
 _ARGUMENTS = (LARGE, KEPT, OUTLINED_ARGS, ENCODED, PARAMETERS, "args", "kwargs", "argsrepr", "kwargsrepr")
 """An outline is recognized by its first field, LARGE."""

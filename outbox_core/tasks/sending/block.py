@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.reused_ids import failing_last
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.running import assigned, current_transaction
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.errors import (
     OutboxError,
 )

@@ -10,11 +10,11 @@ from celery.utils.functional import maybe_list
 
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.ids import TASKS, as_id, is_built_in, require_event_id, require_id, task_bot_id
-from outbox_core.effects.causes import trace_of_call
-from outbox_core.effects.chunks import MOVED_BYTES
-from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.named import Named
+from outbox_core.engine.keys.named import Named
+from outbox_core.engine.model.causes import trace_of_call
+from outbox_core.engine.model.chunks import MOVED_BYTES
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.tasks.canvas.placing import place_of_call
 from outbox_core.tasks.canvas.signatures import chord_members, held_keys, require_mappable, task_of, walk
@@ -32,7 +32,7 @@ from outbox_core.tasks.task import is_durable, outbox_of
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from outbox_core.effects.chords import ChordMember
+    from outbox_core.engine.workflows.chords import ChordMember
     from outbox_core.tasks.task import DurableTask
 
 _REQUEST_FIELDS = {

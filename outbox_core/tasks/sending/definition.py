@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.common.user_code import signature_of
-from outbox_core.effects.quotas import Limit
+from outbox_core.engine.limits.quotas import Limit
 from outbox_core.errors import ConfigurationError
 from outbox_core.tasks.sending.misspelt import objects_in, options_needing_durability, unknown_options
 

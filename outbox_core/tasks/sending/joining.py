@@ -9,8 +9,8 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.django_schemas import django_connections
 from outbox_core.common.django_threads import mongo_sessions
 from outbox_core.common.ids import is_built_in
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.running import current_transaction
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.run.running import current_transaction
 from outbox_core.errors import (
     InvalidInputError,
 )

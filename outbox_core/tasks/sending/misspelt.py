@@ -12,8 +12,8 @@ from celery import Task
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
-from outbox_core.effects.batches import Batch
-from outbox_core.effects.quotas import Limit, is_limit_name
+from outbox_core.engine.limits.quotas import Limit, is_limit_name
+from outbox_core.engine.model.batches import Batch
 from outbox_core.tasks.internals import is_decorator_option
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS
 

@@ -14,8 +14,8 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import redact_arguments, redact_value
-from outbox_core.effects.event_loop import in_event_loop
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.tasks.internals import sent_events
 from outbox_core.tasks.sending.producer import BoundedProducer, bounded_producer
 from outbox_core.tasks.serialization import read_headers, without_object_ids
@@ -24,7 +24,7 @@ from outbox_core.tasks.waits import NoAnswerError
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
 
 _logger = logging.getLogger("outbox.run")
 

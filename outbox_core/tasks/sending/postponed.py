@@ -7,14 +7,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sending.storing import enqueue_tasks
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
 
 
 def may_postpone(app: Any) -> bool:

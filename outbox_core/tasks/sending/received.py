@@ -15,9 +15,9 @@ from outbox_core.common.ids import is_built_in, task_bot_id, task_key
 from outbox_core.common.limits import MAX_CANVAS_BYTES
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.reused_ids import ReusedId
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.named import Named
-from outbox_core.effects.running import assigned
+from outbox_core.engine.keys.named import Named
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import TransientError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.headers import custom_headers
@@ -31,8 +31,8 @@ from outbox_core.tasks.sql.relay import enqueue_relayed
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.stored import StoredEffect
 
 _logger = logging.getLogger("outbox.run")
 

@@ -11,8 +11,8 @@ from outbox_core.events.transaction import OutboxTransaction
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Store, TenantStore
 
 

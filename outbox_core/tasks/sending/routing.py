@@ -10,7 +10,7 @@ from celery.exceptions import QueueNotFound
 from kombu.common import Broadcast
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.effects.stored_queues import is_queue_name
+from outbox_core.engine.model.stored_queues import is_queue_name
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:

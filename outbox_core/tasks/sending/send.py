@@ -15,10 +15,10 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.process import PerProcess
-from outbox_core.effects.ending import STORE_RESULT
-from outbox_core.effects.model import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
-from outbox_core.effects.replaying import is_replaying
-from outbox_core.effects.running import current_jobs, current_tenant
+from outbox_core.engine.model.effect import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
+from outbox_core.engine.run.replaying import is_replaying
+from outbox_core.engine.run.running import current_jobs, current_tenant
+from outbox_core.engine.workflows.ending import STORE_RESULT
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
 from outbox_core.tasks.builtins import register_builtins
@@ -58,7 +58,7 @@ from outbox_core.tasks.waits import NotTakenError
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.tasks.task import DurableTask
 
 _logger = logging.getLogger("outbox.run")

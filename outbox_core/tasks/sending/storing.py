@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING
 from weakref import ref
 
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.batch_writes import note_batch_write
-from outbox_core.effects.chords import ChordStarted
-from outbox_core.effects.hints import hint_tasks, hint_when
-from outbox_core.effects.running import current_transaction
-from outbox_core.effects.steps import StepKind
+from outbox_core.engine.model.hints import hint_tasks, hint_when
+from outbox_core.engine.run.batch_writes import note_batch_write
+from outbox_core.engine.run.running import current_transaction
+from outbox_core.engine.workflows.chords import ChordStarted
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import (
     TransientError,
 )
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.running.stopping import end_own_revoked
-from outbox_core.tasks.sending.staged import confirm_results
+from outbox_core.tasks.sending.staged_calls import confirm_results
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
 from outbox_core.tasks.sending.unique import resolve_results
 
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.common.transactions import CallersTransaction
-    from outbox_core.effects.model import Enqueued, NewTask
-    from outbox_core.effects.store import EffectWriter
+    from outbox_core.engine.model.effect import Enqueued, NewTask
+    from outbox_core.engine.store.protocols import EffectWriter
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 

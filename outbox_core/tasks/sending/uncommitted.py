@@ -7,13 +7,13 @@ from collections import OrderedDict, deque
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.effects.chords import ChordStarted
+from outbox_core.engine.workflows.chords import ChordStarted
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
 
 _MAX_IDS = 1_000
 

@@ -14,14 +14,14 @@ from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import as_id
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import require_synchronous
-from outbox_core.effects.model import Unique
+from outbox_core.engine.model.effect import Unique
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from outbox_core.effects.flow import OrderingKey
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.flow import OrderingKey
 
 UNIQUE_OPTIONS = ("unique_key", "unique_until", "debounce", "debounce_max")
 

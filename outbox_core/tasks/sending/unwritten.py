@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.common.ids import task_key
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from outbox_core.common.ids import join_key, require_id
-from outbox_core.effects.model import Attributes, Snapshot
+from outbox_core.engine.model.effect import Attributes, Snapshot
 from outbox_core.events.model import NewEvent, TenantEvent
 
 

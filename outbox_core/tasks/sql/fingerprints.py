@@ -45,7 +45,7 @@ _TOOLS = (
     "django.utils.connection:ConnectionProxy",
     "logging:Logger",
     "outbox_core.base:OutboxBase",
-    "outbox_core.effects.batches:BatchCall",
+    "outbox_core.engine.model.batches:BatchCall",
     "outbox_core.tasks.steps.api:Steps",
     "outbox_core.tasks.steps.api:AsyncSteps",
     "psycopg:AsyncCursor",

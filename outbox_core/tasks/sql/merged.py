@@ -6,17 +6,17 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import TASKS, join_key, split_key
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.places import Place, root_key
-from outbox_core.effects.steps import plain_message
-from outbox_core.effects.stored_queues import broker_queue
-from outbox_core.effects.unique import receipt_key
+from outbox_core.engine.keys.unique import receipt_key
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.workflows.places import Place, root_key
+from outbox_core.engine.workflows.steps import plain_message
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.effects.stored_values import StoredValue
+    from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.store import ResultStore
 
 COPY_RESULT = "outbox.copy_result"

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import require_json, to_json
-from outbox_core.effects.batches import BatchCall
-from outbox_core.effects.repeats import RECEIPTS_OF
-from outbox_core.effects.running import current_jobs, current_launch, current_tenant
-from outbox_core.effects.steps import require_name
+from outbox_core.engine.model.batches import BatchCall
+from outbox_core.engine.model.repeats import RECEIPTS_OF
+from outbox_core.engine.run.running import current_jobs, current_launch, current_tenant
+from outbox_core.engine.workflows.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt, current_inline_call, current_step
 from outbox_core.tasks.sql.fingerprints import Fingerprint
@@ -28,7 +28,7 @@ from outbox_core.tasks.steps.arguments import hash_arguments
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.effects.model import Effect
+    from outbox_core.engine.model.effect import Effect
     from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.api import TaskMethods
 

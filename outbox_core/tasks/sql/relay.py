@@ -18,11 +18,11 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from outbox_core.common.limits import EVENT_BYTES_CEILING, RUN_TTL
-from outbox_core.effects.chunks import Chunk, chunk_ids, is_large, joined, packed, unpacked
-from outbox_core.effects.hints import hint_queue, hint_tasks
-from outbox_core.effects.model import DEFAULT_TENANT, NewTask
-from outbox_core.effects.running import acting_for
-from outbox_core.effects.staged import RELAY
+from outbox_core.engine.keys.staged import RELAY
+from outbox_core.engine.model.chunks import Chunk, chunk_ids, is_large, joined, packed, unpacked
+from outbox_core.engine.model.effect import DEFAULT_TENANT, NewTask
+from outbox_core.engine.model.hints import hint_queue, hint_tasks
+from outbox_core.engine.run.running import acting_for
 from outbox_core.errors import (
     ConfigurationError,
     ContentionError,
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from outbox_core.common.transactions import Transactions
-    from outbox_core.effects.model import Enqueued
+    from outbox_core.engine.model.effect import Enqueued
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store

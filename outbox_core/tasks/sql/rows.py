@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from outbox_core.common.ids import require_event_id, require_id, split_key
 from outbox_core.common.limits import MAX_CANVAS_BYTES
-from outbox_core.effects.chords import ChordMember, ChordStarted, MemberAdded
-from outbox_core.effects.chunks import Chunk, distinct, is_large, packed, split, unpacked
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.named import NAMED, named_field, read_named
-from outbox_core.effects.places import Place
-from outbox_core.effects.staged import RELAY
-from outbox_core.effects.steps import Signal, plain_message, require_name
-from outbox_core.effects.stored_queues import broker_queue, large_queue
-from outbox_core.effects.unique import read_unique, unique_fields
+from outbox_core.engine.keys.named import NAMED, named_field, read_named
+from outbox_core.engine.keys.staged import RELAY
+from outbox_core.engine.keys.unique import read_unique, unique_fields
+from outbox_core.engine.model.chunks import Chunk, distinct, is_large, packed, split, unpacked
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.stored_queues import broker_queue, large_queue
+from outbox_core.engine.workflows.chords import ChordMember, ChordStarted, MemberAdded
+from outbox_core.engine.workflows.places import Place
+from outbox_core.engine.workflows.steps import Signal, plain_message, require_name
 from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantError
 from outbox_core.events.model import TenantEvent
 from outbox_core.tasks.framework import AfterCommit
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
-    from outbox_core.effects.chords import ChordWrite
+    from outbox_core.engine.workflows.chords import ChordWrite
     from outbox_core.tasks.sql.receipts import Receipts
 
 STORE_CHUNK = "outbox.store_chunk"

@@ -15,7 +15,7 @@ from outbox_core.tasks.sql.rows import SqlSignal
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.engine.model.effect import NewTask
 
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 0.5

@@ -18,9 +18,9 @@ from outbox_core.common.django_threads import orm_executor
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import is_async, require_synchronous
-from outbox_core.effects.branches import Branches, current_branches
-from outbox_core.effects.coroutines import run_coroutine
-from outbox_core.effects.steps import StepKind, StoredStep
+from outbox_core.engine.run.branches import Branches, current_branches
+from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.workflows.steps import StepKind, StoredStep
 from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt, current_step, running_attempts

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.paths import step_label
+from outbox_core.engine.workflows.paths import step_label
 from outbox_core.tasks.steps.arguments import by_name
 
 if TYPE_CHECKING:
-    from outbox_core.effects.steps import StoredStep, Workflow
+    from outbox_core.engine.workflows.steps import StoredStep, Workflow
 
 
 class _Uses:

@@ -8,18 +8,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_key
-from outbox_core.effects.chords import task_ids
-from outbox_core.effects.outcomes import DropReason, TransitionValues
-from outbox_core.effects.reruns import Rerun
+from outbox_core.engine.model.outcomes import DropReason, TransitionValues
+from outbox_core.engine.workflows.chords import task_ids
+from outbox_core.engine.workflows.reruns import Rerun
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.steps.calls import digests_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.chords import Chord
-    from outbox_core.effects.steps import StoredStep
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.workflows.chords import Chord
+    from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
 

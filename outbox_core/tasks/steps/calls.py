@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 from celery.canvas import Signature, chord, chunks, group, maybe_signature
 
 from outbox_core.common.ids import task_key
-from outbox_core.effects.chords import stored_members
-from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.effects.reruns import Rerun
-from outbox_core.effects.running import assigned
-from outbox_core.effects.states import State
-from outbox_core.effects.steps import require_room
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.outcomes import TransitionValues
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.run.running import assigned
+from outbox_core.engine.workflows.chords import stored_members
+from outbox_core.engine.workflows.reruns import Rerun
+from outbox_core.engine.workflows.steps import require_room
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas.collecting import collected
@@ -34,8 +34,8 @@ from outbox_core.tasks.task import calling_task
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from outbox_core.effects.model import NewTask
-    from outbox_core.effects.steps import Caller, StoredStep, Workflow
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.workflows.steps import Caller, StoredStep, Workflow
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.outcomes import Suspended
-from outbox_core.effects.paths import END, REPLACEMENT, PathChange, place_of_step
-from outbox_core.effects.steps import MAX_STEPS, StepKind
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.outcomes import Suspended
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.workflows.paths import END, REPLACEMENT, PathChange, place_of_step
+from outbox_core.engine.workflows.steps import MAX_STEPS, StepKind
 from outbox_core.errors import AccessDeniedError, InvalidInputError, StrictModeError
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.steps.argument_changes import ArgumentChanges
@@ -22,7 +22,7 @@ from outbox_core.tasks.steps.stored import StoredStepLog
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.effects.steps import StepKey, StoredStep
+    from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
 
 

@@ -9,8 +9,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.running import assigned, current_tenant
-from outbox_core.effects.steps import MAX_STEPS, StepKind, StoredStep, require_name, require_room
+from outbox_core.engine.run.running import assigned, current_tenant
+from outbox_core.engine.workflows.steps import MAX_STEPS, StepKind, StoredStep, require_name, require_room
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.current import current_step

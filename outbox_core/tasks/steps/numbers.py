@@ -7,9 +7,9 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.effects.branches import current_branches
-from outbox_core.effects.coroutines import current_body
-from outbox_core.effects.event_loop import in_event_loop
+from outbox_core.engine.run.branches import current_branches
+from outbox_core.engine.run.coroutines import current_body
+from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:

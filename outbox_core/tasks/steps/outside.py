@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.replaying import is_replaying
-from outbox_core.effects.running import assigned
+from outbox_core.engine.run.replaying import is_replaying
+from outbox_core.engine.run.running import assigned
 from outbox_core.tasks.current import current_attempt, current_step
 
 if TYPE_CHECKING:

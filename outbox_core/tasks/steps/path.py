@@ -6,15 +6,15 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.outcomes import Suspended
-from outbox_core.effects.paths import OpenWait, Patch, PathChange
-from outbox_core.effects.steps import MAX_STEPS, Wait, Workflow, wait_target
+from outbox_core.engine.model.outcomes import Suspended
+from outbox_core.engine.workflows.paths import OpenWait, Patch, PathChange
+from outbox_core.engine.workflows.steps import MAX_STEPS, Wait, Workflow, wait_target
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from outbox_core.effects.steps import StoredStep
+    from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.tasks.steps.numbers import Branch
 
 _MAX_UNRECORDED = 100

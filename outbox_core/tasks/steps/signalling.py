@@ -16,14 +16,21 @@ from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id,
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.running import current_tenant
-from outbox_core.effects.states import State
-from outbox_core.effects.steps import DELIVER, MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal, plain_message, require_name
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.run.running import current_tenant
+from outbox_core.engine.workflows.steps import (
+    DELIVER,
+    MAX_SIGNAL_BYTES,
+    MAX_SIGNALS,
+    Signal,
+    plain_message,
+    require_name,
+)
 from outbox_core.errors import (
     AccessDeniedError,
     ContentionError,
@@ -41,7 +48,7 @@ from outbox_core.tasks.steps.outside import should_send
 
 if TYPE_CHECKING:
     from outbox_core.common.checks import Checks
-    from outbox_core.effects.steps import Recipient
+    from outbox_core.engine.workflows.steps import Recipient
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 

@@ -17,11 +17,11 @@ from celery.exceptions import SoftTimeLimitExceeded
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.chunks import is_large
-from outbox_core.effects.outcomes import Postponed, Suspended
-from outbox_core.effects.paths import place_of_step
-from outbox_core.effects.running import contended, current_tenant, current_transaction
-from outbox_core.effects.steps import (
+from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.model.outcomes import Postponed, Suspended
+from outbox_core.engine.run.running import contended, current_tenant, current_transaction
+from outbox_core.engine.workflows.paths import place_of_step
+from outbox_core.engine.workflows.steps import (
     FailedSteps,
     RevokedError,
     StepKind,
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.steps import StepKey
+    from outbox_core.engine.workflows.steps import StepKey
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
 

@@ -9,8 +9,8 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.serialization import decode_message, encode_call, encode_message, require_shallow
 
 if TYPE_CHECKING:
-    from outbox_core.effects.chunks import Encoded
-    from outbox_core.effects.steps import StoredStep
+    from outbox_core.engine.model.chunks import Encoded
+    from outbox_core.engine.workflows.steps import StoredStep
 
 
 def encode_value(app: Any, serializer: str, step: StoredStep, value: object) -> str:

@@ -6,13 +6,13 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.redaction import redact_text
-from outbox_core.effects.outcomes import DropReason
-from outbox_core.effects.states import DONE, REROUTE, State
+from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.model.states import DONE, REROUTE, State
 from outbox_core.tasks.reprs import exception_repr
 from outbox_core.worker.celery.request import EffectRequest
 
 if TYPE_CHECKING:
-    from outbox_core.effects.job import Job
+    from outbox_core.engine.model.job import Job
     from outbox_core.worker.celery.pool_process import Reply
 
 

@@ -15,7 +15,7 @@ from celery import Celery, Task
 from kombu.entity import Exchange, Queue
 
 from outbox_core.common.ids import is_id
-from outbox_core.effects.stored_queues import TICKS_SUFFIX
+from outbox_core.engine.model.stored_queues import TICKS_SUFFIX
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.sending.producer import BoundedProducer

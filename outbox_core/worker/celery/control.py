@@ -12,10 +12,10 @@ from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from outbox_core.common.background import in_background
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.quotas import is_no_rate
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.limits.quotas import is_no_rate
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
 from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
@@ -26,7 +26,7 @@ from outbox_core.worker.celery.internals.consumer import wrap_command
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.outbox import Outbox
 
 _logger = logging.getLogger("outbox.run")

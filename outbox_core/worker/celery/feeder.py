@@ -14,9 +14,11 @@ from celery.concurrency import prefork, solo
 from celery.worker import state
 
 from outbox_core.common.background import log_in_background
-from outbox_core.effects.job import Job
-from outbox_core.effects.stored_queues import TICKS_SUFFIX
-from outbox_core.effects.workers import WorkerReport
+from outbox_core.engine.dispatch.loop import POLL_S, REST_S, Loop
+from outbox_core.engine.dispatch.pool import Duties
+from outbox_core.engine.model.job import Job
+from outbox_core.engine.model.stored_queues import TICKS_SUFFIX
+from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.errors import UnreachableError
 from outbox_core.worker.celery.failed_start import report_failed_start
 from outbox_core.worker.celery.internals.consumer import flushing_events_with
@@ -26,15 +28,13 @@ from outbox_core.worker.celery.receiving import Receiver
 from outbox_core.worker.celery.request import EffectRequest, OutboxRequest
 from outbox_core.worker.celery.stalls import StallWatch
 from outbox_core.worker.celery.stopping import RunStopper
-from outbox_core.worker.loop import POLL_S, REST_S, Loop
-from outbox_core.worker.pool import Duties
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.engine.dispatch.dispatcher import Dispatcher
+    from outbox_core.engine.dispatch.pool import PoolCall
     from outbox_core.worker.celery.install import Installation
-    from outbox_core.worker.dispatcher import Dispatcher
-    from outbox_core.worker.pool import PoolCall
 
 _logger = logging.getLogger("outbox.dispatcher")
 

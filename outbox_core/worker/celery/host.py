@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.engine.dispatch.dispatcher import Dispatcher
     from outbox_core.worker.celery.stopping import RunStopper
-    from outbox_core.worker.dispatcher import Dispatcher
 
 
 class RequestHost(Protocol):

@@ -19,7 +19,7 @@ from celery.utils.imports import symbol_by_name
 
 from outbox_core.common.background import in_background
 from outbox_core.common.library_errors import explaining_missing_names
-from outbox_core.effects.hints import NoHints
+from outbox_core.engine.model.hints import NoHints
 from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.outbox import Outbox
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from outbox_core.common.libraries import LibraryProblem
-    from outbox_core.runtime import RunScope
+    from outbox_core.engine.runtime import RunScope
     from outbox_core.settings import Settings
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.worker.celery.health import HealthFile

@@ -14,18 +14,18 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import MAX_CANVAS_BYTES
+from outbox_core.engine.dispatch.loop import POLL_S
+from outbox_core.engine.dispatch.pool import PoolCall
 from outbox_core.tasks.internals import serializer_name
 from outbox_core.tasks.sending.received import Received
 from outbox_core.tasks.sending.routing import delivered_queue
 from outbox_core.tasks.serialization import encode_message
 from outbox_core.worker.celery.beat_calls import check_beat_call, is_from_beat
-from outbox_core.worker.loop import POLL_S
-from outbox_core.worker.pool import PoolCall
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.worker.pool import Pool
+    from outbox_core.engine.dispatch.pool import Pool
 
 _MAX_AT_ONCE = 100
 _MAX_CRASHES = 3

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from kombu.entity import Exchange, Queue
 
+from outbox_core.engine.dispatch.loop import IDLE, Loop
 from outbox_core.worker.celery.broker import BOUNDED_OPTIONS, connect_timeout_s
-from outbox_core.worker.loop import IDLE, Loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

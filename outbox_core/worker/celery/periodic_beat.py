@@ -10,14 +10,14 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL
+from outbox_core.engine.dispatch.loop import POLL_S, Loop
+from outbox_core.engine.model.workers import GONE_AFTER, RECORD_INTERVAL
 from outbox_core.tasks.periodic.entries import entry_key, entry_name, read_entries
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT, Entries, Firing
 from outbox_core.tasks.periodic.occurrences import stored_call
 from outbox_core.tasks.periodic.stored import HIDDEN, beat_key, digest
 from outbox_core.tasks.periodic.syncing import EntrySync
 from outbox_core.worker.celery.internals.beat import wrap_sending, wrap_tick
-from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -15,7 +15,7 @@ from outbox_core.worker.celery.internals.pool import semaphore_queue
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from outbox_core.effects.held import HeldJobs
+    from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.worker.celery.host import RequestHost
     from outbox_core.worker.celery.internals.pool import PreforkPool
     from outbox_core.worker.celery.request import OutboxRequest

@@ -16,21 +16,21 @@ import billiard
 from billiard.common import EX_SOFTWARE, TERM_SIGNAL
 
 from outbox_core.common.django_threads import closing_connections
-from outbox_core.effects.cancellation import current_cancellation
-from outbox_core.effects.running import assigned
+from outbox_core.engine.run.cancellation import current_cancellation
+from outbox_core.engine.run.jobs import run_effect
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import ConfigurationError, OutboxError, TransientError
 from outbox_core.events.drain import drain_group
 from outbox_core.tasks.running.handler import Exchange, current_exchange
 from outbox_core.tasks.running.logs import is_prefork_process
 from outbox_core.tasks.sending.received import Received, store_received
 from outbox_core.worker.celery.runs import pool_processes, runs
-from outbox_core.worker.jobs import run_effect
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from types import FrameType
 
-    from outbox_core.effects.job import Job, Result
+    from outbox_core.engine.model.job import Job, Result
     from outbox_core.outbox import Outbox
     from outbox_core.worker.api import WorkerMethods
 

@@ -13,12 +13,12 @@ from celery.app.trace import LOG_RECEIVED
 from kombu.utils.uuid import uuid
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.effects.chunks import is_large
-from outbox_core.effects.job import Result
-from outbox_core.effects.model import PROJECTION
-from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
-from outbox_core.effects.running import acting_for, failure_from_exception
-from outbox_core.effects.stored_queues import broker_queue, task_of
+from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.model.effect import PROJECTION
+from outbox_core.engine.model.job import Result
+from outbox_core.engine.model.outcomes import Crashed, Dropped, DropReason
+from outbox_core.engine.model.stored_queues import broker_queue, task_of
+from outbox_core.engine.run.running import acting_for, failure_from_exception
 from outbox_core.errors import BotOverstayedError
 from outbox_core.events.launching import EventJob, bot_of
 from outbox_core.tasks.running.attempt import Attempt, time_limits
@@ -30,13 +30,13 @@ from outbox_core.worker.celery.request import CallRequest, EffectRequest, KeysRe
 from outbox_core.worker.celery.scope import handler_task
 
 if TYPE_CHECKING:
-    from outbox_core.effects.job import Job
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.engine.dispatch.pool import PoolCall
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.outbox import Outbox
     from outbox_core.tasks.running.app_tasks import AppTasks
     from outbox_core.tasks.running.handler import Handler
     from outbox_core.worker.celery.host import RequestHost
-    from outbox_core.worker.pool import PoolCall
 
 _logger = logging.getLogger("celery.worker.strategy")
 

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.process import PerProcess
 from outbox_core.common.stacks import Stack, Streak, current_greenlet, frame_of, is_formatting, log_call
-from outbox_core.effects.event_loop import LOOP_THREAD
-from outbox_core.effects.leases import Held
+from outbox_core.engine.model.leases import Held
+from outbox_core.engine.run.event_loop import LOOP_THREAD
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from outbox_core.effects.job import Job, Result
+    from outbox_core.engine.model.job import Job, Result
 
 _ANSWER_S = 5.0
 """How long a process may pause in the middle of an answer."""

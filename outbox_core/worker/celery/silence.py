@@ -13,9 +13,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
+from outbox_core.engine.dispatch.loop import IDLE, Loop
 from outbox_core.worker.celery.internals.redis_py import redis_error
 from outbox_core.worker.celery.unacked import UnackedWrites
-from outbox_core.worker.loop import IDLE, Loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -18,20 +18,20 @@ from typing import TYPE_CHECKING
 from outbox_core.common.background import log_in_background
 from outbox_core.common.ids import effect_label
 from outbox_core.common.stacks import Streak
+from outbox_core.engine.dispatch.loop import IDLE, POLL_S, Loop
 from outbox_core.worker.celery.request import EffectRequest
 from outbox_core.worker.celery.runs import RunState, held_as, pool_processes, runs
-from outbox_core.worker.loop import IDLE, POLL_S, Loop
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from concurrent.futures import Future
 
     from outbox_core.common.limits import Limits
-    from outbox_core.effects.job import Job
-    from outbox_core.effects.leases import Held, Lease
+    from outbox_core.engine.dispatch.dispatcher import Dispatcher
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.leases import Held, Lease
     from outbox_core.worker.celery.host import RequestHost
     from outbox_core.worker.celery.internals.pool import PreforkPool
-    from outbox_core.worker.dispatcher import Dispatcher
 
 _logger = logging.getLogger("outbox.dispatcher")
 

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 from celery import bootsteps
 from celery.worker import state
 
-from outbox_core.effects.stored_queues import TICKS_SUFFIX
+from outbox_core.engine.dispatch.loop import IDLE, Loop
+from outbox_core.engine.model.stored_queues import TICKS_SUFFIX
 from outbox_core.handlers import registry
 from outbox_core.outbox import Outbox
 from outbox_core.worker.celery.broker import keep_reconnecting, trim_queue
@@ -22,7 +23,6 @@ from outbox_core.worker.celery.intake import Intake
 from outbox_core.worker.celery.internals.consumer import survive_outages
 from outbox_core.worker.celery.mailbox import BrokerMailbox
 from outbox_core.worker.celery.outage import ConsumerStart
-from outbox_core.worker.loop import IDLE, Loop
 from outbox_core.worker.service import WorkerService
 from outbox_core.worker.upkeep.scheduler import computed_in_pool
 

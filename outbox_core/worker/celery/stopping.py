@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 from billiard.common import EX_SOFTWARE, TERM_SIGNAL
 
 from outbox_core.common.background import log_in_background
+from outbox_core.engine.dispatch.loop import IDLE, Loop
 from outbox_core.worker.celery.pool_process import confirm_sigterm
-from outbox_core.worker.loop import IDLE, Loop
 
 if TYPE_CHECKING:
     from outbox_core.worker.celery.request import OutboxRequest

@@ -6,29 +6,29 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
-from outbox_core.effects.job import Result
-from outbox_core.effects.model import LAUNCH
-from outbox_core.effects.starting import startable_calls
-from outbox_core.effects.states import MATERIALIZE
-from outbox_core.effects.stored_queues import is_separate
-from outbox_core.effects.work_kind import WorkKind
+from outbox_core.engine.model.effect import LAUNCH
+from outbox_core.engine.model.job import Result
+from outbox_core.engine.model.states import MATERIALIZE
+from outbox_core.engine.model.stored_queues import is_separate
+from outbox_core.engine.model.work_kind import WorkKind
+from outbox_core.engine.run.jobs import new_job
+from outbox_core.engine.settle.starting import startable_calls
+from outbox_core.engine.store.effects_codec import claimed_task_document, decode_effect, effect_document
 from outbox_core.events.launching import ExecutionContext
 from outbox_core.events.model import Event
-from outbox_core.stores.codec.effects import claimed_task_document, decode_effect, effect_document
-from outbox_core.worker.dispatch.subscribers import Launched, launch_in_drain
-from outbox_core.worker.jobs import new_job
+from outbox_core.events.subscribers import Launched, launch_in_drain
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.model import NewEffect
-    from outbox_core.effects.store import EffectWriter
+    from outbox_core.engine.dispatch.direct import DirectInsert
+    from outbox_core.engine.dispatch.dispatcher import Dispatcher
+    from outbox_core.engine.dispatch.pool import Duties, Pool
+    from outbox_core.engine.model.effect import NewEffect
+    from outbox_core.engine.store.protocols import EffectWriter
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, Undrained
-    from outbox_core.worker.dispatch.direct import DirectInsert
-    from outbox_core.worker.dispatcher import Dispatcher
-    from outbox_core.worker.pool import Duties, Pool
 
 
 class DirectLaunches:

@@ -8,33 +8,33 @@ from typing import TYPE_CHECKING
 from zlib import crc32
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
-from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.engine.dispatch import timings
+from outbox_core.engine.dispatch.loop import IDLE, POLL_S, Loop
+from outbox_core.engine.dispatch.pacing import Spacing, TenantQueue
+from outbox_core.engine.dispatch.peers import EVENTS
+from outbox_core.engine.dispatch.pool import PoolCall
+from outbox_core.engine.dispatch.wakeups import Wakeup, Wakeups
+from outbox_core.engine.dispatch.watcher import Watcher
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.store.announcing import Inserted, Watched
+from outbox_core.engine.store.polling import SAMPLE
 from outbox_core.events.declaring import SubscriptionSync
 from outbox_core.events.drain import Step, drain_group
 from outbox_core.operations.handover import Handovers
-from outbox_core.stores.mongo.announcing import Inserted, Watched
-from outbox_core.stores.mongo.polling import SAMPLE
-from outbox_core.worker import timings
-from outbox_core.worker.dispatch.peers import EVENTS
-from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
-from outbox_core.worker.dispatch.watcher import Watcher
-from outbox_core.worker.loop import IDLE, POLL_S, Loop
-from outbox_core.worker.pacing import Spacing, TenantQueue
-from outbox_core.worker.pool import PoolCall
 from outbox_core.worker.upkeep.ticks import hint_undrained
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.effects.held import HeldJobs
-    from outbox_core.effects.workers import Peer
+    from outbox_core.engine.dispatch.peers import Peers
+    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.model.workers import Peer
+    from outbox_core.engine.settle.held import HeldJobs
+    from outbox_core.engine.store.announcing import Announcing
+    from outbox_core.engine.store.polling import Polled
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.stores.mongo.announcing import Announcing
-    from outbox_core.stores.mongo.polling import Polled
-    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.draining.direct import DirectLaunches
-    from outbox_core.worker.pool import Pool
 
 
 _FREQUENT_PER_SECOND = 80

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.server_clock import CLOCK_TOLERANCE, Timed
+from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE, Timed
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.tasks.periodic.rewinding import rewinding
 

@@ -7,17 +7,17 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.dispatch.loop import IDLE, Loop
+from outbox_core.engine.dispatch.pacing import TenantQueue
+from outbox_core.engine.dispatch.pool import PoolCall
 from outbox_core.errors import OutboxError
 from outbox_core.handlers import observers
-from outbox_core.worker.loop import IDLE, Loop
-from outbox_core.worker.pacing import TenantQueue
-from outbox_core.worker.pool import PoolCall
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.worker.api import WorkerMethods
-    from outbox_core.worker.pool import Pool
 
 
 class ConsumerPolls:

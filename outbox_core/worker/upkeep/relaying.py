@@ -9,17 +9,17 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.stored_queues import TICKS_SUFFIX
+from outbox_core.engine.dispatch.loop import POLL_S, Loop
+from outbox_core.engine.dispatch.pacing import Spacing
+from outbox_core.engine.dispatch.peers import RELAY
+from outbox_core.engine.model.stored_queues import TICKS_SUFFIX
 from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.sql.relay import Relay
-from outbox_core.worker.dispatch.peers import RELAY
-from outbox_core.worker.loop import POLL_S, Loop
-from outbox_core.worker.pacing import Spacing
 
 if TYPE_CHECKING:
+    from outbox_core.engine.dispatch.dispatcher import Dispatcher
+    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.worker.api import WorkerMethods
-    from outbox_core.worker.dispatcher import Dispatcher
-    from outbox_core.worker.pool import Pool
 
 _BLOCKED_S = 5.0
 _LOOK_S = 0.03

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.dispatch.loop import Loop
 from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxError, UnreachableError
-from outbox_core.worker.loop import Loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -6,14 +6,14 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from outbox_core.admin.pausing import release_paused, resumable_subscriptions, sweep_lifted
 from outbox_core.common.limits import MAX_SHARED_TENANTS, TICK_SHARE
-from outbox_core.effects.admission import is_closed
-from outbox_core.effects.hints import hint_queue, hint_unblock
-from outbox_core.effects.pausing import release_paused, resumable_subscriptions, sweep_lifted
-from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.engine.limits.admission import is_closed
+from outbox_core.engine.model.hints import hint_queue, hint_unblock
+from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.scheduling import fire_schedules
-from outbox_core.tasks.sending.staged import unblock_and_relay
+from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:

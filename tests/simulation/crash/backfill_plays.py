@@ -3,12 +3,12 @@
 from dataclasses import replace
 from functools import partial
 
-from outbox_core.effects.flow import Flow
-from outbox_core.effects.operator_request import operator_request
-from outbox_core.effects.repeats import LaunchName
+from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.model.repeats import LaunchName
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.operations.backfill.running import Backfill
 from outbox_core.operations.backfill.selecting import event_range
-from outbox_core.worker.slice import run_slice
 from tests.effects.world import first_letter, run_queues
 from tests.oracle.evidence import Promise, Rest
 from tests.simulation.crash.plays import THING, Play, appended, drained, nothing, rules, says, subscribe

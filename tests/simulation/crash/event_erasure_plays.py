@@ -3,9 +3,9 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-from outbox_core.effects.batch_caller import batch_caller
-from outbox_core.effects.causes import SOURCE, caused_by_batch, current_caller, current_cause
-from outbox_core.effects.running import assigned
+from outbox_core.engine.model.causes import SOURCE, caused_by_batch, current_caller, current_cause
+from outbox_core.engine.run.running import assigned
+from outbox_core.events.batch_caller import batch_caller
 from outbox_core.events.search import EventFilter
 from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.events.erasing import EventEraser

@@ -6,9 +6,9 @@ from datetime import UTC, datetime, timedelta
 from celery import Celery
 
 from outbox_core import DurableTask, Limit, Outbox
-from outbox_core.effects.admission import Admission
-from outbox_core.effects.flow import Flow
-from outbox_core.effects.stored_queues import limited_queue
+from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.model.stored_queues import limited_queue
 from outbox_core.events.schedules import Schedule
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.tasks.running.app_tasks import AppTasks

@@ -6,8 +6,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.admin.retention import Pass
 from outbox_core.boards.model import CardChange
-from outbox_core.effects.retention import Pass
 from outbox_core.errors import ConsumerRetiredError, DefinitiveError
 from outbox_core.lifecycle.consumers import LetterState, Start
 from outbox_core.lifecycle.observers import Observation, Observer, Reconciliation

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from tests.oracle.evidence import Rest
 from tests.simulation.crash.data_plays import EFFECTS, REQUEST

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.running import assigned
+from outbox_core.engine.run.running import assigned
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.task import remote_task

@@ -14,12 +14,15 @@ from unittest.mock import patch
 import pytest
 from pymongo.errors import PyMongoError
 
+from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Binding, Board, Card, CardChange
 from outbox_core.common.ids import join_key
-from outbox_core.effects.admission import Admission
-from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.operator_request import OperatorRequest
+from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.run import slice as slices
+from outbox_core.engine.run.jobs import accept_claim, run_effect
+from outbox_core.engine.run.slice import run_slice
+from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,
@@ -36,9 +39,6 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.ingest import ingest_delivery
-from outbox_core.worker import slice as slices
-from outbox_core.worker.jobs import accept_claim, run_effect
-from outbox_core.worker.slice import run_slice
 from outbox_core.worker.upkeep.ticks import repair_undrained
 from tests.harness.examples import new_event, subscription
 from tests.harness.faults import Death

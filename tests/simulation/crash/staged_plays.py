@@ -2,14 +2,14 @@
 
 from dataclasses import replace
 
-from outbox_core.effects.model import Attributes
-from outbox_core.effects.staged import EVENTS_KEY
+from outbox_core.engine.keys.staged import EVENTS_KEY
+from outbox_core.engine.model.effect import Attributes
 from outbox_core.events.model import NewEvent
-from outbox_core.events.staged import relay_tenant, staging_calls
+from outbox_core.events.staged_events import relay_tenant, staging_calls
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.api import _staged_if_unique
 from outbox_core.tasks.sending.calls import build_call
-from outbox_core.tasks.sending.staged import unblock_and_relay
+from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from tests.simulation.crash.plays import THING, Play, _append, _subscribed, nothing, rules, says
 from tests.simulation.crash.task_plays import _tasks, _write_card, step

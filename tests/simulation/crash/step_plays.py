@@ -12,12 +12,12 @@ from types import SimpleNamespace
 from celery import Celery, group
 
 from outbox_core import DurableTask, StepTimeoutError
+from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.boards.model import Card
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.flow import NO_FLOW
-from outbox_core.effects.operator_request import OperatorRequest
-from outbox_core.effects.running import assigned
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.flow import NO_FLOW
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.run.running import assigned
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.tasks.api import TaskMethods

@@ -9,18 +9,18 @@ from celery import Celery, chord
 from outbox_core import DurableTask, Outbox
 from outbox_core.boards.model import Card
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.chords import CHECK, END
-from outbox_core.effects.flow import NO_FLOW
-from outbox_core.effects.revocations import LONGEST_TRANSACTION
-from outbox_core.effects.running import acting_for, assigned
-from outbox_core.effects.stored_queues import large_queue
+from outbox_core.engine.model.flow import NO_FLOW
+from outbox_core.engine.model.stored_queues import large_queue
+from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
+from outbox_core.engine.run.running import acting_for, assigned
+from outbox_core.engine.run.slice import run_slice
+from outbox_core.engine.workflows.chords import CHECK, END
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.sending.storing import enqueue_tasks
-from outbox_core.worker.slice import run_slice
 from tests.harness.examples import said
 from tests.simulation.crash.plays import CLAIM, Handlers, Play, shared_claims
 

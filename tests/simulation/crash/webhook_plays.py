@@ -2,12 +2,12 @@
 
 from datetime import timedelta
 
-from outbox_core.effects.endpoints import EndpointGoneError
-from outbox_core.effects.flow import Flow
-from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.effects.pausing import resume_work, sweep_lifted
+from outbox_core.admin.pausing import resume_work, sweep_lifted
+from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import RetryLater
 from outbox_core.events.bots import Bot
+from outbox_core.events.endpoints import EndpointGoneError
 from outbox_core.events.subscribing import update_subscription
 from tests.effects.world import first_letter, run_queues
 from tests.harness.examples import said

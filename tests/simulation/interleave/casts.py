@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Card
-from outbox_core.effects.admission import Admission
+from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot
 from outbox_core.events.drain import Step, drain_group, drain_tenant
 from outbox_core.events.subscribing import add_subscription, enable_subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.worker.slice import run_slice
 from outbox_core.worker.upkeep.ticks import repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription

@@ -6,12 +6,12 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.dead_letters import DeadFilter, Settling
-from outbox_core.effects.operator_request import OperatorRequest
+from outbox_core.admin.dead_letters import DeadFilter, Settling
+from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.dead_letters import settle_dead_letters
 from outbox_core.operations.replay import RateLimiter
-from outbox_core.worker.slice import run_slice
 from tests.oracle import DELIVERED, Rest, Rule
 from tests.simulation.interleave.cast import LEASE, cast
 from tests.simulation.interleave.casts import materialized, rule

@@ -8,12 +8,12 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.store import Settled
+from outbox_core.engine.run.slice import run_slice
+from outbox_core.engine.store.protocols import Settled
 from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
 from outbox_core.events.drain import drain_tenant
 from outbox_core.lifecycle.store import StreamPage
 from outbox_core.stores.memory.store import MemoryStore
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.faults import FaultyStore, When
 from tests.harness.surroundings import CountingEntropy, KnownBots, new_runtime
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.model import Claim, NewEffect
-    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.engine.model.effect import Claim, NewEffect
+    from outbox_core.engine.model.outcomes import Settlement
     from outbox_core.events.bots import Bot, Run
     from outbox_core.events.model import Event
     from outbox_core.feature_runtime import Runtime

@@ -9,8 +9,8 @@ from unittest.mock import patch
 from celery import chain, chord
 
 from outbox_core import Batch
-from outbox_core.stores.mongo.polling import Polling
-from outbox_core.worker.dispatch.wakeups import Wakeups
+from outbox_core.engine.dispatch.wakeups import Wakeups
+from outbox_core.engine.store.polling import Polling
 from tests.simulation.workers.server import Chances, Stream
 from tests.simulation.workers.simulation import simulated
 

@@ -4,20 +4,20 @@ from collections import deque
 from dataclasses import replace
 from functools import partial
 
-from outbox_core.effects.hints import NoHints
-from outbox_core.effects.job import Job, Result
-from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
+from outbox_core.engine.dispatch.pool import Duties
+from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.model.job import Job, Result
+from outbox_core.engine.model.outcomes import Crashed, Dropped, DropReason
+from outbox_core.engine.run.jobs import run_effect
+from outbox_core.engine.store.finding import WorkFinder
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.driver import Client, Database
 from outbox_core.stores.memory.store import MemoryStore
-from outbox_core.stores.mongo.finding import WorkFinder
 from outbox_core.tasks.periodic.firing import Entries
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 from outbox_core.worker.celery.pool_process import run_call
-from outbox_core.worker.jobs import run_effect
-from outbox_core.worker.pool import Duties
 from outbox_core.worker.service import WorkerService
 from tests.harness.surroundings import new_runtime
 from tests.harness.workers import report

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.effects import states as lifecycle
-from outbox_core.effects.administered import MAX_SCANNED
-from outbox_core.effects.states import State
+from outbox_core.admin.effects import MAX_SCANNED
+from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.listing import list_effects
 from tests.harness.examples import (
@@ -29,7 +29,7 @@ from tests.harness.examples import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.effects.administered import EffectPage
+    from outbox_core.admin.effects import EffectPage
     from tests.harness.base import Harness
 
 LEASE = timedelta(seconds=60)

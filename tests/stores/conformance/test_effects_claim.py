@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.effects import states as lifecycle
+from outbox_core.engine.model import states as lifecycle
 from tests.harness.examples import by_edge, claim, done, ids_of, materialize, new_effect, settle_claim
 
 if TYPE_CHECKING:
-    from outbox_core.effects.model import Claim
+    from outbox_core.engine.model.effect import Claim
     from tests.harness.base import Harness
 
 pytestmark = pytest.mark.quick

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.effects import states as lifecycle
-from outbox_core.effects.dead_letters import (
+from outbox_core.admin.dead_letters import (
     AUDIT_DISCARDED,
     AUDIT_REMATCHED,
     AUDIT_REPLAYED,
@@ -19,8 +18,9 @@ from outbox_core.effects.dead_letters import (
     LetterPosition,
     order_of,
 )
-from outbox_core.effects.operator_request import OperatorRequest
-from outbox_core.effects.outcomes import Settlement
+from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.outcomes import Settlement
 from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo import dead_pages
 from tests.harness.base import ACME

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.effects.model import LAUNCH
+from outbox_core.engine.model.effect import LAUNCH
 from outbox_core.errors import EffectNotFoundError, UnstorableRowError
 from tests.harness.examples import (
     attributes,
@@ -23,7 +23,7 @@ from tests.harness.examples import (
 )
 
 if TYPE_CHECKING:
-    from outbox_core.effects.model import Attributes
+    from outbox_core.engine.model.effect import Attributes
     from tests.harness.base import Harness
 
 LEASE = timedelta(seconds=60)

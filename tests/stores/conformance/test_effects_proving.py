@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.admin.dead_letters import REPAIRED
+from outbox_core.admin.effects import CreatedEffect
+from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.ids import join_key
-from outbox_core.effects.administered import CreatedEffect
-from outbox_core.effects.dead_letters import REPAIRED
-from outbox_core.effects.operator_request import OperatorRequest
 from outbox_core.errors import ContentionError
 from outbox_core.events.model import Event, Horizon, Tombstone, Undecodable
 from outbox_core.events.store import JOURNAL_ITEMS, JournalEntry
@@ -20,7 +20,7 @@ from tests.harness.examples import append, attributes, dead_event, event, materi
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.model import NewEffect
+    from outbox_core.engine.model.effect import NewEffect
     from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 

@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 
 from outbox_core.common.limits import MAX_STOPPED_WORKERS
-from outbox_core.effects import states as lifecycle
-from outbox_core.effects.store import Settled
+from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.store.protocols import Settled
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import by_edge, claim, done, ids_of, materialize, run_record, settle_claim
 

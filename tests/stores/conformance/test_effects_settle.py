@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.common.limits import DONE_TTL, MAX_RESULT_BYTES
-from outbox_core.effects import states as lifecycle
-from outbox_core.effects.model import Claim
-from outbox_core.effects.states import Attempts, Flag, NotBefore
-from outbox_core.effects.store import Settled
+from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.effect import Claim
+from outbox_core.engine.model.states import Attempts, Flag, NotBefore
+from outbox_core.engine.store.protocols import Settled
 from outbox_core.errors import ClaimLostError, InvariantError
 from tests.harness.examples import (
     SETTLING,
@@ -27,7 +27,7 @@ from tests.harness.examples import (
 )
 
 if TYPE_CHECKING:
-    from outbox_core.effects.states import Edge
+    from outbox_core.engine.model.states import Edge
     from tests.harness.base import Harness
 
 pytestmark = pytest.mark.quick

@@ -8,25 +8,24 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from outbox_core.admin.dead_letters import DeadFilter, LetterPosition
+from outbox_core.admin.operator_request import OperatorRequest, operator_request
 from outbox_core.boards.model import Binding, Board, Card
-from outbox_core.effects import states as lifecycle
-from outbox_core.effects.chords import CHECK, ChordEnded, ChordStarted, check_call
-from outbox_core.effects.dead_letters import DeadFilter, LetterPosition
-from outbox_core.effects.endpoints import endpoint_key
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.leases import Held
-from outbox_core.effects.model import NewTask, Unique
-from outbox_core.effects.named import Named
-from outbox_core.effects.operator_request import OperatorRequest, operator_request
-from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.effects.places import Place
-from outbox_core.effects.staged import EVENTS_KEY, StagedKey
-from outbox_core.effects.states import State
-from outbox_core.effects.steps import Signal, StepKind, StoredStep
-from outbox_core.effects.store import CallKeys, Settled
-from outbox_core.effects.stored import StoredEffect
-from outbox_core.effects.stored_queues import limited_queue
+from outbox_core.engine.keys.named import Named
+from outbox_core.engine.keys.staged import EVENTS_KEY, StagedKey
+from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.effect import NewTask, Unique
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.leases import Held
+from outbox_core.engine.model.outcomes import TransitionValues
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.stored_queues import limited_queue
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.store.protocols import CallKeys, Settled
+from outbox_core.engine.workflows.chords import CHECK, ChordEnded, ChordStarted, check_call
+from outbox_core.engine.workflows.places import Place
+from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,
@@ -39,6 +38,7 @@ from outbox_core.errors import (
     LetterNotFoundError,
     SubscriptionNotFoundError,
 )
+from outbox_core.events.endpoints import endpoint_key
 from outbox_core.events.model import Horizon
 from outbox_core.events.store import EventRange, JournalEntry
 from outbox_core.events.subscribing import add_subscription
@@ -65,7 +65,7 @@ from tests.harness.lifecycle import begun, deletion, register, tell, tell_many
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.effects.model import Claim
+    from outbox_core.engine.model.effect import Claim
     from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.effects import states as lifecycle
-from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED, NOT_RECORDED, PauseKind, Scope
+from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.pauses.scopes import AUDIT_PAUSED, AUDIT_RESUMED, NOT_RECORDED, PauseKind, Scope
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.lifecycle.consumers import Start

@@ -5,10 +5,10 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.effects.model import Holder, NewTask, Reservation
-from outbox_core.effects.steps import Signal
-from outbox_core.stores.codec.effects import EFFECTS, decode_effect
-from outbox_core.stores.mongo.effects.store import MongoEffectStore
+from outbox_core.engine.model.effect import Holder, NewTask, Reservation
+from outbox_core.engine.store.effects import MongoEffectStore
+from outbox_core.engine.store.effects_codec import EFFECTS, decode_effect
+from outbox_core.engine.workflows.steps import Signal
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, ids_of, materialize, new_effect
 

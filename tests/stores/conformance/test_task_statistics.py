@@ -5,9 +5,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from outbox_core.effects.model import NewTask
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.store.effects_codec import task_document
 from outbox_core.operations.tasks.summary import task_metrics, task_summary
-from outbox_core.stores.codec.effects import task_document
 from outbox_core.stores.codec.task_runs import Period, activity_increments
 from outbox_core.stores.mongo import task_counts
 from outbox_core.telemetry.task_runs import By, Histogram, Runs, Series

@@ -11,7 +11,7 @@ from outbox_core.errors import TransientError
 from tests.harness.examples import claim, ids_of, materialize, new_effect
 
 if TYPE_CHECKING:
-    from outbox_core.effects.model import Claim
+    from outbox_core.engine.model.effect import Claim
     from tests.harness.on_mongo import MongoHarness
 
 LEASE = timedelta(seconds=60)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.effects.dead_letters import DeadFilter, LetterKind, LetterPosition
-from outbox_core.effects.operator_request import OperatorRequest
+from outbox_core.admin.dead_letters import DeadFilter, LetterKind, LetterPosition
+from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.stores.mongo import dead_pages
 from tests.harness.base import ACME
 from tests.stores.mongo.test_operator_plans import examined

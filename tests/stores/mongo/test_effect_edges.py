@@ -6,11 +6,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.effects.states import EDGES, SUSPEND, Edge, Fence
-from outbox_core.effects.steps import Wait
+from outbox_core.engine.model.outcomes import TransitionValues
+from outbox_core.engine.model.states import EDGES, SUSPEND, Edge, Fence
+from outbox_core.engine.store.transitions_codec import edge_filter, edge_update
+from outbox_core.engine.workflows.steps import Wait
 from outbox_core.errors import InvariantError
-from outbox_core.stores.codec.transitions import edge_filter, edge_update
 
 
 @pytest.mark.promise("E26")

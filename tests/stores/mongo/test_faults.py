@@ -14,7 +14,8 @@ import pytest
 from pymongo.errors import AutoReconnect
 
 from outbox_core.common.ids import join_key
-from outbox_core.effects.held import HeldJobs
+from outbox_core.engine.run.slice import run_slice
+from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot
@@ -22,7 +23,6 @@ from outbox_core.events.drain import Step, drain_tenant
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.stores.mongo.client import database_of
-from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import claim, ids_of, materialize, new_event, subscription
 from tests.harness.on_mongo import MongoHarness
@@ -373,7 +373,7 @@ def test_a_transactional_bot_that_outlasts_three_renewals_commits_once(
         return renew(held)
 
     monkeypatch.setattr(HeldJobs, "renew", counted)
-    monkeypatch.setattr("outbox_core.worker.slice.MAX_WAIT_S", 0.01)
+    monkeypatch.setattr("outbox_core.engine.run.slice.MAX_WAIT_S", 0.01)
     store = mongo_harness.acme
 
     def bot(run: Run) -> None:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import pytest
 
-from outbox_core.effects.model import NewTask
-from outbox_core.effects.pauses import Unrunnable
-from outbox_core.stores.mongo.finding import WorkFinder
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.pauses.scopes import Unrunnable
+from outbox_core.engine.store.finding import WorkFinder
 from tests.simulation.play import append
 from tests.stores.mongo.test_query_plans import profiled
 

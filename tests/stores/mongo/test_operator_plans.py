@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.effects.states import State
+from outbox_core.engine.model.states import State
 from outbox_core.operations.listing import list_effects
 from tests.harness.base import ACME
 from tests.stores.mongo.test_query_plans import profiled

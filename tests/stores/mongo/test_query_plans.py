@@ -10,11 +10,11 @@ import pytest
 from bson.datetime_ms import DatetimeMS
 from pymongo.read_concern import ReadConcern
 
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.model import NewTask, Reservation
-from outbox_core.effects.steps import Signal, StepKind, StoredStep
+from outbox_core.engine.model.effect import NewTask, Reservation
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.store.transitions_codec import DUE, MALFORMED
+from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.stores.codec.transitions import DUE, MALFORMED
 from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, ids_of, materialize, settle_claim, subscription
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.engine.model.outcomes import Settlement
     from tests.harness.on_mongo import MongoHarness
 
 LEASE = timedelta(seconds=60)

@@ -12,11 +12,11 @@ from pymongo.errors import WriteError
 
 from outbox_core.boards.model import Board, Card
 from outbox_core.common.limits import Limits
-from outbox_core.effects.chords import CHECK, ChordStarted
-from outbox_core.effects.chunks import Chunk
-from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.model import NewTask, Unique
-from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.engine.model.chunks import Chunk
+from outbox_core.engine.model.effect import NewTask, Unique
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.workflows.chords import CHECK, ChordStarted
 from outbox_core.events.store import JOURNAL_ITEMS
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.mongo import schema

@@ -19,6 +19,7 @@ from pymongo import MongoClient, common
 
 from outbox_core.boards.model import Card
 from outbox_core.common.limits import Limits
+from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot
@@ -26,7 +27,6 @@ from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.stores.mongo.store import MongoStore
-from outbox_core.worker.slice import run_slice
 from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.cluster.failpoints import NETWORK_ERROR, Placed, failing, refused, write_concern_error
 from tests.cluster.proxy import Cut, Proxy, ProxyThread, Side

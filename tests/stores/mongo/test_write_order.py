@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.effects import states as lifecycle
+from outbox_core.engine.model import states as lifecycle
 from outbox_core.errors import TransientError
 from outbox_core.events.model import Poison
 from outbox_core.events.store import JOURNAL_ITEMS, JournalEntry

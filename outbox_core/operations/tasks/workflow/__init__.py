@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.states import State
-from outbox_core.effects.workers import only_default_queue
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.explain.obstacles import Fault
 from outbox_core.operations.tasks.detail import task_detail

@@ -6,17 +6,17 @@ from collections import Counter, defaultdict
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.paths import step_label
-from outbox_core.effects.steps import StepKind
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.workflows.paths import step_label
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.tasks.display import one_line
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.stored_entries import StepEntry
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_entries import StepEntry
     from outbox_core.operations.tasks.workflow.graph import Item
     from outbox_core.operations.tasks.workflow.reading import Records
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.chords import ChordState, end_task_id
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.outcomes import DropReason
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.workflows.chords import ChordState, end_task_id
 from outbox_core.operations.tasks.workflow.model import MAX_NODES, NOT_STORED
 from outbox_core.tasks.canvas.plans import endings, id_in, inside, listed, options_of
 from outbox_core.tasks.states import TaskState, task_state
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from datetime import datetime
     from typing import Any
 
-    from outbox_core.effects.places import Place
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.workflows.places import Place
     from outbox_core.operations.tasks.workflow.model import Kind
     from outbox_core.operations.tasks.workflow.reading import Records
     from outbox_core.tasks.canvas.plans import Signature

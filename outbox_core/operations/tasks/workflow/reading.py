@@ -11,11 +11,11 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.payload import stored_ids, stored_text
-from outbox_core.effects.call_messages import read_message
-from outbox_core.effects.chords import ChordState, end_task_id
-from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.places import Place, root_key, stored_place
-from outbox_core.effects.states import State
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.model.states import State
+from outbox_core.engine.workflows.chords import ChordState, end_task_id
+from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.stored import StoredEffect
-    from outbox_core.effects.workflow_reads import WorkflowReads
+    from outbox_core.admin.workflow_reads import WorkflowReads
+    from outbox_core.engine.model.stored import StoredEffect
 
 MAX_TASKS = 15_000
 _MAX_CHORDS = 1_000

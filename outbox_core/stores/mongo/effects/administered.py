@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.stores.mongo.effects.changes import Changes
 from outbox_core.stores.mongo.effects.listing import Listing
 from outbox_core.stores.mongo.effects.operations import Operations
-from outbox_core.stores.mongo.effects.store import MongoEffectStore
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

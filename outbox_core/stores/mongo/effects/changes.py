@@ -5,10 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import join_key, require_own
-from outbox_core.common.payload import stored_text
-from outbox_core.effects import states
-from outbox_core.effects.dead_letters import (
+from outbox_core.admin.dead_letters import (
     AUDIT_CANCELLED,
     AUDIT_DISCARDED,
     AUDIT_MADE_DUE,
@@ -19,27 +16,30 @@ from outbox_core.effects.dead_letters import (
     REPAIRED,
     repaired_detail,
 )
-from outbox_core.effects.matches import call_id_of
-from outbox_core.effects.model import (
+from outbox_core.common.ids import join_key, require_own
+from outbox_core.common.payload import stored_text
+from outbox_core.engine.model import states
+from outbox_core.engine.model.effect import (
     DEAD_EVENT,
     LAUNCH,
     TASK,
 )
-from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues
-from outbox_core.effects.states import State
-from outbox_core.effects.steps import FailedSteps
+from outbox_core.engine.model.matches import call_id_of
+from outbox_core.engine.model.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues
+from outbox_core.engine.model.states import State
+from outbox_core.engine.store.base import EffectCollections
+from outbox_core.engine.store.effects_codec import EFFECTS, effect_document
+from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update, revoke_update
+from outbox_core.engine.workflows.paths_codec import WITH_OPEN_WAIT
+from outbox_core.engine.workflows.steps import FailedSteps
+from outbox_core.engine.workflows.steps_codec import CONTINUED
 from outbox_core.errors import ContentionError
 from outbox_core.stores.codec.audit import audit_document
 from outbox_core.stores.codec.base import (
     document_id,
 )
-from outbox_core.stores.codec.effects import EFFECTS, effect_document
-from outbox_core.stores.codec.paths import WITH_OPEN_WAIT
-from outbox_core.stores.codec.steps import CONTINUED
-from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
 from outbox_core.stores.mongo.audit import audited, write_audits
 from outbox_core.stores.mongo.documents import ids_of, raw, readable
-from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all
@@ -49,10 +49,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.model import NewEffect
-    from outbox_core.effects.operator_request import OperatorRequest
-    from outbox_core.effects.states import Edge
+    from outbox_core.engine.model.effect import NewEffect
+    from outbox_core.engine.model.states import Edge
 
 NO_DEAD_EVENTS = {"kind": {"$ne": DEAD_EVENT}}
 DEAD_EVENTS = {"kind": DEAD_EVENT}

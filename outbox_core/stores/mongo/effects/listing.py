@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.admin.effects import MAX_SCANNED, CreatedEffect, EffectPage
 from outbox_core.common.ids import dead_event_key, join_key
 from outbox_core.common.pages import pages_of
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.administered import MAX_SCANNED, CreatedEffect, EffectPage
-from outbox_core.effects.order import EffectPosition, in_ms, parse_position, position_text
-from outbox_core.effects.repeats import launch_id_range
-from outbox_core.effects.states import State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.order import EffectPosition, in_ms, parse_position, position_text
+from outbox_core.engine.model.repeats import launch_id_range
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.base import READ_BATCH, EffectCollections
+from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
+from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
 from outbox_core.store import FINISHED_AT
 from outbox_core.stores.codec.base import (
     StoredAttributes,
     document_id,
     prefix_range,
 )
-from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.tasks import of_subscription
-from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.stores.mongo.documents import whole_number
-from outbox_core.stores.mongo.effects.base import READ_BATCH, EffectCollections
 from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 
 if TYPE_CHECKING:

@@ -5,27 +5,27 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.admin.dead_letters import LetterKind
 from outbox_core.common.ids import TASKS, join_key
-from outbox_core.effects.dead_letters import LetterKind
-from outbox_core.effects.model import DEAD_EVENT
-from outbox_core.effects.states import State
+from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.model.effect import DEAD_EVENT
+from outbox_core.engine.model.states import State
+from outbox_core.engine.store.base import EffectCollections
+from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
 from outbox_core.errors import EffectNotFoundError
 from outbox_core.stores.codec.tasks import of_subscription
-from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.stores.mongo.documents import raw, readable
-from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.effects.changes import DEAD_EVENTS, NO_DEAD_EVENTS
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
-from outbox_core.stores.mongo.limiters import MongoLimiters
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition
-    from outbox_core.effects.limits import Limiter
+    from outbox_core.admin.dead_letters import DeadFilter, LetterGroup, LetterPosition
+    from outbox_core.engine.limits.limiters import Limiter
 
 
 class Operations(EffectCollections):

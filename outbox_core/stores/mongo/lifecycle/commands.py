@@ -12,20 +12,20 @@ from bson.codec_options import CodecOptions
 from bson.raw_bson import RawBSONDocument
 from pymongo import ReturnDocument
 
+from outbox_core.admin.dead_letters import LetterKind
 from outbox_core.common.ids import join_key
-from outbox_core.effects.dead_letters import LetterKind
-from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.engine.pauses.pauses_codec import PAUSES
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.store.joins import aggregate_given
+from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import InvariantError
 from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState, own_names
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
-from outbox_core.stores.codec.pauses import PAUSES
-from outbox_core.stores.codec.transitions import NOW, before_now
 from outbox_core.stores.mongo.audit import audited, fresh_key, write_audit
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.stores.mongo.documents import raw, whole_number
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.joins import aggregate_given
 from outbox_core.stores.mongo.lifecycle.documents import POLLABLE, decode_consumer, lease_expired, written_at
 from outbox_core.stores.mongo.lifecycle.stream import head_of, read_head
 from outbox_core.stores.mongo.lifecycle.updates import DUE_NOW, OPEN_STATES, setting
@@ -39,11 +39,11 @@ if TYPE_CHECKING:
     from pymongo.collection import Collection
     from pymongo.database import Database
 
+    from outbox_core.admin.dead_letters import DeadFilter, LetterGroup, LetterPosition
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition
-    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.lifecycle.consumers import Consumer
     from outbox_core.stores.mongo.lifecycle.updates import Filter, Pipeline
     from outbox_core.stores.mongo.transactions import MongoTransactions

@@ -7,7 +7,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id, join_key, require_id
-from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED
+from outbox_core.engine.pauses.scopes import AUDIT_PAUSED, AUDIT_RESUMED
+from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import ContentionError, DefinitiveError, InvariantError, LeaseLostError, LetterNotFoundError
 from outbox_core.lifecycle import states
 from outbox_core.lifecycle.consumers import Lease, LetterState, lag, require_active, require_registered, resume_after
@@ -15,7 +16,6 @@ from outbox_core.lifecycle.events import LifecycleEvent
 from outbox_core.lifecycle.states import MAX_FAILURE_CLASS_CHARS, MAX_WHY_CHARS
 from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.lifecycle import damaged_letter, event_document, letter_detail, letter_of
-from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.documents import decode, readable
 from outbox_core.stores.mongo.lifecycle.commands import ConsumerAudit, ConsumerCommands
 from outbox_core.stores.mongo.lifecycle.updates import (
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
     from bson.raw_bson import RawBSONDocument
 
+    from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.operator_request import OperatorRequest
     from outbox_core.lifecycle.consumers import Consumer, DeliveryLetter, Start
     from outbox_core.lifecycle.events import StreamEntry
     from outbox_core.lifecycle.states import DeliveryEdge

@@ -8,9 +8,9 @@ from contextlib import closing
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.engine.store.announcing import Announcing, Watched
 from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxError
 from outbox_core.stores.listening import SharedListener
-from outbox_core.stores.mongo.announcing import Announcing, Watched
 
 if TYPE_CHECKING:
     from pymongo.database import Database

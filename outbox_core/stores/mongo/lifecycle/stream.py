@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 from pymongo import ReturnDocument
 
 from outbox_core.common.ids import join_key
+from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import EventConflictError, UnstorableRowError
 from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, event_type, numbered
 from outbox_core.lifecycle.store import StreamPage
 from outbox_core.stores.codec.base import StoredDocument, Whole, why_invalid
 from outbox_core.stores.codec.lifecycle import OUTBOX, SEQUENCES, damaged_counter, event_document
-from outbox_core.stores.codec.transitions import NOW, before_now
 from outbox_core.stores.mongo.documents import decode_leniently, raw, whole_number
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import InvariantError
 from outbox_core.lifecycle.consumers import Lease, LetterState
 from outbox_core.lifecycle.states import (
@@ -12,7 +13,6 @@ from outbox_core.lifecycle.states import (
     DeliveryFence,
     FailureChange,
 )
-from outbox_core.stores.codec.transitions import NOW
 
 if TYPE_CHECKING:
     from datetime import timedelta

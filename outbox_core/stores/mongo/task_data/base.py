@@ -8,23 +8,23 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.causes import SOURCE
-from outbox_core.effects.chunks import is_large, listed_chunks
-from outbox_core.effects.model import STORE_CALLS
-from outbox_core.effects.states import State
-from outbox_core.stores.codec.chords import CHORDS
-from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.engine.model.causes import SOURCE
+from outbox_core.engine.model.chunks import is_large, listed_chunks
+from outbox_core.engine.model.effect import STORE_CALLS
+from outbox_core.engine.model.states import State
+from outbox_core.engine.store.chunks import CHUNKS
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.workflows.chords_codec import CHORDS
+from outbox_core.engine.workflows.paths_codec import PATH_FIELDS
 from outbox_core.stores.codec.erasure import ERASED_MESSAGE
-from outbox_core.stores.codec.paths import PATH_FIELDS
 from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.effects.chunks import CHUNKS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from pymongo.database import Database
 
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
 
     Document = Mapping[str, Any]
 

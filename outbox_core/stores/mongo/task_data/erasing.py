@@ -10,17 +10,17 @@ import pymongo
 
 from outbox_core.common.ids import OWN_TASKS, join_key, split_key
 from outbox_core.common.payload import stored_ids, stored_text
-from outbox_core.effects.chunks import CHUNK_CHECK
-from outbox_core.effects.model import ACCUMULATE, TASK
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.outcomes import DELIVERED, DISCARDED, TransitionValues
-from outbox_core.effects.states import DISCARD, State
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.engine.model.chunks import CHUNK_CHECK
+from outbox_core.engine.model.effect import ACCUMULATE, TASK
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.outcomes import DELIVERED, DISCARDED, TransitionValues
+from outbox_core.engine.model.states import DISCARD, State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
+from outbox_core.engine.store.results_codec import RESULTS, result_key
+from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, ERASED_MESSAGE, WITH_MESSAGE
-from outbox_core.stores.codec.results import RESULTS, result_key
-from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update
 from outbox_core.stores.mongo.client import estimated_now
-from outbox_core.stores.mongo.effects.chunks import CHUNKS, unlisted_chunks
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import BY_ID
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.places import Place
+    from outbox_core.engine.workflows.places import Place
     from outbox_core.stores.mongo.task_data.base import Document
 
 _SUCCESS = r'^\{"status": ?"SUCCESS"'

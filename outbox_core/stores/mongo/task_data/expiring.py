@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ID_PATTERN
-from outbox_core.effects.model import STORE_CALLS
-from outbox_core.effects.order import EPOCH
-from outbox_core.effects.stored import StoredEffect
-from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.engine.model.effect import STORE_CALLS
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated

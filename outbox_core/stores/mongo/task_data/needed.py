@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.payload import stored_ids
-from outbox_core.effects.model import ACCUMULATE
-from outbox_core.effects.outcomes import DELIVERED
-from outbox_core.effects.places import Place, root_key
-from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.stored import StoredEffect
-from outbox_core.stores.codec.chords import chord_key
+from outbox_core.engine.model.effect import ACCUMULATE
+from outbox_core.engine.model.outcomes import DELIVERED
+from outbox_core.engine.model.states import UNFINISHED, State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.workflows.chords_codec import chord_key
+from outbox_core.engine.workflows.places import Place, root_key
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.task_data.base import DONE, TaskCollections, chord_ids_of
 from outbox_core.stores.mongo.transactions import session_of

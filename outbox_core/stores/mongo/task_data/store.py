@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.states import State
-from outbox_core.effects.stored_queues import moved_queue
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import moved_queue
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.task_data.base import DONE
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.engine.model.stored import StoredEffect
 
 
 class MongoTenantTasks(ErasingTasks, ExpiringTasks):

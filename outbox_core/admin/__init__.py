@@ -1,0 +1,1 @@
+"""The models and writes of operators' actions, which the features use too."""

@@ -1,0 +1,33 @@
+"""The reads with which operators find the tasks and chords of a workflow."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.engine.model.stored import StoredEffect
+
+
+class WorkflowReads(Protocol):
+    """Reads of tasks and chords for a view of their workflow. A `tenant_id` of None stands for every tenant."""
+
+    def tasks(self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]) -> Sequence[StoredEffect]:
+        """Return fields of the tasks with these ids."""
+
+    def related_tasks(
+        self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
+    ) -> Sequence[StoredEffect]:
+        """Return fields of tasks that have one of these keys in `related`. For a few keys, the newest come first."""
+
+    def chords(self, tenant_id: str, chord_ids: Sequence[str], fields: Sequence[str]) -> Sequence[Mapping[str, Any]]:
+        """Return fields of the chords with these ids."""
+
+    def related_chords(
+        self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
+    ) -> Sequence[Mapping[str, Any]]:
+        """Return fields of chords that have one of these keys in `related`."""
+
+    def open_members(self, tenant_id: str, chord_ids: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
+        """Return `task_id` and `waiting` of the chords' members that have not succeeded."""

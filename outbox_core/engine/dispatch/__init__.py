@@ -1,0 +1,1 @@
+"""Decide what this worker claims, and when."""

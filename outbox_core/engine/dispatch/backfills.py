@@ -1,0 +1,39 @@
+"""Serve the tenants with live work first while a stored queue has a backfill."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from outbox_core.common.limits import MAX_SHARED_TENANTS
+
+if TYPE_CHECKING:
+    from outbox_core.engine.dispatch.due import Turn
+    from outbox_core.engine.dispatch.planner import NextClaim, Planner
+    from outbox_core.engine.store.handles import EngineStore
+
+
+class BackfillTurns:
+    """A rank orders only the effects of one claim, so a live effect would otherwise wait for every tenant's turn."""
+
+    def __init__(self, store: EngineStore, planner: Planner, default_queue: str) -> None:
+        self._default_queue = default_queue
+        self._store = store
+        self._planner = planner
+
+    def choose(self, decision: NextClaim) -> Turn:
+        """Return the planned turn, or one of the tenants with live work instead. May raise TransientError."""
+        turn = decision.turn
+        queue = turn.queue
+        if not self._planner.count_backfill_check(queue):
+            return turn
+        admission = decision.admission
+        if admission and admission.across_tenants:
+            return turn
+        tenant_ids = [*turn.tenant_ids, *self._planner.waiting_tenants(queue)]
+        if len(tenant_ids) == 1:
+            return turn
+        live = self._store.limiters.with_live_work(queue, tenant_ids, self._default_queue)
+        if not live:
+            return turn
+        size = admission.group_size if admission else MAX_SHARED_TENANTS
+        return self._planner.exchange_turn(turn, [tenant_id for tenant_id in tenant_ids if tenant_id in live][:size])

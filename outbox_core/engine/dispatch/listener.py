@@ -1,0 +1,229 @@
+"""Tell a worker's claimer about due effects, from announcements, wake-ups and its polls."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from outbox_core.engine.dispatch import timings
+from outbox_core.engine.dispatch.distributor import Distributor
+from outbox_core.engine.dispatch.loop import POLL_S
+from outbox_core.engine.dispatch.messages import Expected, Found, Notice, OthersPolled
+from outbox_core.engine.dispatch.pacing import LeastGap
+from outbox_core.engine.dispatch.peers import EVENTS, isolated_topic
+from outbox_core.engine.dispatch.watcher import Watcher
+from outbox_core.engine.model.effect import DueEffect
+from outbox_core.engine.model.stored_queues import TICKS_SUFFIX, broker_queue, is_separate
+from outbox_core.engine.store.announcing import Watched
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from outbox_core.engine.dispatch.claimer import Claimer
+    from outbox_core.engine.dispatch.peers import Peers
+    from outbox_core.engine.dispatch.poller import Poller
+    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.dispatch.wakeups import Wakeup, Wakeups
+    from outbox_core.engine.keys.staged import StagedKey
+    from outbox_core.engine.keys.unblocker import Unblocker
+    from outbox_core.engine.model.hints import Hints
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.settle.held import HeldJobs
+    from outbox_core.engine.store.announcing import Announcing, Inserted
+    from outbox_core.engine.store.polling import Polled, Waiting
+
+
+class InsertHints:
+    """The hints of a drain or a relay. It passes new effects to `on_stored`, because change streams announce them."""
+
+    def __init__(self, hints: Hints, on_stored: Callable[[str, str, float], None]) -> None:
+        self._hints = hints
+        self._on_stored = on_stored
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._hints, name)
+
+    def due(self, effect: DueEffect) -> None:
+        """Announce one effect. No stream announces that it has taken its ordering key."""
+        if effect.took_key and (send := getattr(self._hints, "due", None)):
+            send(effect)
+        else:
+            self._on_stored(effect.queue, effect.tenant_id, effect.delay_s)
+
+    def slice(self, tenant_id: str, token: str | None) -> bool:
+        """Announce effects in the default queue."""
+        return self.tasks(tenant_id, "", token, 0.0)
+
+    def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:  # noqa: ARG002 - the names in Hints
+        """Announce effects that are due in a stored queue after a delay."""
+        self._on_stored(queue, tenant_id, seconds)
+        return True
+
+
+class _Selection(NamedTuple):
+    """What a worker listens for: the effects of some of its queues, and perhaps staged events."""
+
+    queues: list[str]
+    events: bool
+
+
+class QueueListener:
+    """Leaves an effect that has only just become due to the worker that its queue's listener has chosen."""
+
+    def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
+        self,
+        announcing: Announcing,
+        runtime: EngineRuntime,
+        held: HeldJobs,
+        pool: Pool,
+        peers: Peers,
+        wakeups: Wakeups,
+        poller: Poller,
+        claimer: Claimer,
+        unblocker: Unblocker,
+        *,
+        watch: bool,
+    ) -> None:
+        self._runtime = runtime
+        self._pool = pool
+        self._peers = peers
+        self._wakeups = wakeups
+        self._poller = poller
+        self._claimer = claimer
+        self._unblocker = unblocker
+        self.on_staged: Callable[[StagedKey], None] = lambda _key: None
+        """Called for each staged call or event that is announced to this worker."""
+        self._watch = watch
+        self._controls_version: int | None = None
+        self.distributor = Distributor(runtime, held, peers, wakeups, claimer.room, self._take)
+        self.watcher = Watcher(
+            Watched.EFFECTS,
+            select=self._selection,
+            watch=lambda selection: announcing.watch_effects(selection.queues, events=selection.events),
+            on_inserts=self._note_inserts,
+            on_missed=self._note_missed,
+            is_busy=lambda: peers.is_alone and claimer.planner.has_due,
+            spacing=LeastGap(runtime.clock, timings.STREAM_GAP_S),
+        )
+        wakeups.on_received.append(self._note_wakeup)
+        peers.offer(self._topics)
+        peers.on_update.append(self.watcher.follow)
+        poller.on_waiting = self._note_waiting
+
+    def _queues(self) -> list[str]:
+        queues = () if self._pool.is_stopping() else self._pool.duties().queues
+        return [queue for queue in queues if not queue.endswith(TICKS_SUFFIX)]
+
+    def _topics(self) -> list[str]:
+        topics = list(map(self._peers.queue_topic, self._queues())) if self._watch and not self.watcher.refused else []
+        return [*topics, *map(isolated_topic, filter(self._wakeups.is_isolated, topics))]
+
+    def _listened_queues(self) -> list[str]:
+        return [queue for queue in sorted(self._queues()) if self._peers.listens(self._peers.queue_topic(queue))]
+
+    def _selection(self) -> _Selection | None:
+        selection = _Selection(self._listened_queues(), self._peers.listens(EVENTS))
+        return selection if any(selection) else None
+
+    def _is_watched(self, queue: str) -> bool:
+        return bool(self._peers.members(self._peers.queue_topic(queue)))
+
+    def _note_inserts(self, inserts: Sequence[Inserted]) -> None:
+        effects = []
+        for inserted in filter(self._owns, inserts):
+            if inserted.staged:
+                self.on_staged(inserted.staged)
+            elif not self._is_for_another_service(inserted):
+                effects.append(inserted)
+        self.distributor.distribute(effects)
+
+    def _is_for_another_service(self, inserted: Inserted) -> bool:
+        """Every service hears of the work that names no queue. If this guess is wrong, a poll finds the work."""
+        if broker_queue(inserted.queue) or self.distributor.is_known(inserted):
+            return False
+        return len(self._peers.others(self._peers.queue_topic(""))) < len(self._peers.other_ids)
+
+    def _owns(self, inserted: Inserted) -> bool:
+        is_event = inserted.staged is not None and not inserted.staged.unique_key
+        return is_event or self._peers.owns(self._peers.queue_topic(inserted.queue), inserted.effect_id)
+
+    def _sets_timer(self, waiting: Waiting) -> bool:
+        topic = self._peers.queue_topic(waiting.queue)
+        return self._peers.listens(topic) and self._peers.owns(topic, f"{waiting.tenant_id}{waiting.not_before}")
+
+    def _note_missed(self) -> None:
+        self._poller.poll_now()
+        for queue in self._listened_queues():
+            self._wakeups.ask_some_to_poll(self._peers.queue_topic(queue))
+
+    def _note_wakeup(self, wakeup: Wakeup) -> None:
+        if wakeup.poll and not self._claimer.planner.has_backlog:
+            self._poller.poll_now()
+        if wakeup.effects:
+            self._poller.note_work()
+            self._claimer.post(*self._notices(wakeup.effects))
+
+    def _take(self, inserts: Sequence[Inserted]) -> None:
+        if due := self._notices(inserts):
+            self._claimer.claim_now(*due)
+
+    def _notices(self, inserts: Sequence[Inserted]) -> list[Notice]:
+        """Return the claimer's messages about some effects, and give the blocked ones to the unblocker."""
+        due: list[Notice] = []
+        must_wait = self._claimer.planner.has_due
+        for one in inserts:
+            document = None if must_wait else one.as_inserted
+            effect = DueEffect(
+                one.tenant_id, one.queue, effect_id=one.effect_id, is_unique=one.is_unique, as_inserted=document
+            )
+            if one.blocked:
+                self._unblocker.add(one.tenant_id)
+            elif one.effect_id:
+                due.append(effect)
+            else:  # The end of a timer also makes the worker check whether a batch is full.
+                due.append(Expected(effect))
+        return due
+
+    def note_stored(self, queue: str, tenant_id: str, delay_s: float) -> None:
+        """Note an effect that this worker has inserted. A poll follows, in case its announcement is late."""
+        if self._is_watched(queue):
+            self._poller.poll_within(2 * self._poller.patience_s)
+        else:
+            self._claimer.post(DueEffect(tenant_id, queue, delay_s))
+
+    def _note_waiting(self, waiting: Sequence[Waiting], thorough: bool) -> None:  # noqa: FBT001 - a callback
+        due: dict[str, list[str]] = defaultdict(list)
+        for one in sorted(waiting, key=lambda one: one.delay_s):
+            watched = self._is_watched(one.queue)
+            if one.delay_s > 0:
+                if not watched or self._sets_timer(one):
+                    self.distributor.expect(one.queue, one.tenant_id, one.delay_s, one.not_before)
+            elif thorough or not watched or _overdue_s(one) >= self._poller.patience_s:
+                due[one.queue].append(one.tenant_id)
+        for queue, tenant_ids in due.items():
+            self._claimer.post(Found(queue, tenant_ids))
+
+    def note_polled(self, polled: Polled) -> None:
+        """Decide whether work can be left to other workers. It cannot if they do not take it."""
+        free_queues = set(filter(self._has_free_worker, self._queues()))
+        overdue = any(_overdue_s(one) > POLL_S and not is_separate(one.queue) for one in polled.waiting)
+        unserved = any(broker_queue(one.queue) not in free_queues for one in polled.waiting)
+        backlog = polled.cut_at is not None and bool(polled.waiting)
+        needed = overdue or unserved or backlog or not free_queues
+        self._claimer.post(OthersPolled(free_queues, needed))
+
+    def note_controls(self, polled: Polled) -> None:
+        """Tell the workers on standby about a changed limit, because it also applies to their broker messages."""
+        if polled.controls is None:
+            return
+        earlier, self._controls_version = self._controls_version, polled.controls
+        if earlier not in {None, polled.controls}:
+            self._wakeups.ask_to_poll(map(self._peers.queue_topic, self._listened_queues()))
+
+    def _has_free_worker(self, queue: str) -> bool:
+        return not all(peer.full for peer in self._peers.others(self._peers.queue_topic(queue)))
+
+
+def _overdue_s(waiting: Waiting) -> float:
+    """Return for how long an effect has been due."""
+    return max(0.0, -waiting.delay_s)

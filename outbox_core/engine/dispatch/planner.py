@@ -1,0 +1,310 @@
+"""Decide a worker's next claim, without I/O. Only the claimer changes this state, under its lock.
+
+Stored queues take turns, as do the tenants of each. A permit is taken only for a free process, so a queue that needs
+permits keeps its turn until there is one. Otherwise the jobs that other queues claim ahead would leave it none.
+
+The effects that are stored without a queue's name count as those of the worker's default queue.
+
+A few new effects beside a backlog of quick jobs are claimed at once, and start first. Otherwise each task of an
+ordering key would wait for the backlog's next claim, and then for the jobs that were claimed ahead.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TYPE_CHECKING, NamedTuple, assert_never
+
+from outbox_core.common.limits import MAX_SHARED_TENANTS
+from outbox_core.engine.dispatch import timings
+from outbox_core.engine.dispatch.capacity import Capacity
+from outbox_core.engine.dispatch.due import DueWork, Timers, Turn
+from outbox_core.engine.dispatch.loop import POLL_S, REST_S
+from outbox_core.engine.dispatch.messages import Expected, Found, Notice, OthersPolled, PermitFreed, RunEnded
+from outbox_core.engine.dispatch.overflow import Overflow
+from outbox_core.engine.dispatch.pacing import Rate
+from outbox_core.engine.limits.admission import Admission, is_closed
+from outbox_core.engine.model.effect import DueEffect
+from outbox_core.engine.model.flow import BACKFILL_RANK
+from outbox_core.engine.model.stored_queues import broker_queue, stored_forms, task_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from outbox_core.engine.dispatch.peers import Peers
+    from outbox_core.engine.dispatch.poller import Poller
+    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.model.effect import Claim
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.settle.held import HeldJobs
+    from outbox_core.engine.store.handles import EngineStore
+
+_REMEMBERED_CLAIMS = 1_000
+_BACKFILL_CHECKS = 4
+"""After this many claims without a backfill's effect, a queue's tenants take their usual turns again."""
+
+_FIRST_PER_CLAIM = 8
+_FIRST_PER_POLL = 30
+"""Further effects take their turns, so that they neither stop a backlog nor cost a claim each."""
+
+
+class NextClaim(NamedTuple):
+    """Claim up to `wanted` effects of a turn, with the permits of `admission` if they need any."""
+
+    turn: Turn
+    wanted: int
+    admission: Admission | None
+    starts_first: bool = False
+
+
+class NoClaim(NamedTuple):
+    """Nothing is due, or there is no room. Ask again after `wait_s`."""
+
+    wait_s: float
+
+
+class Planner:
+    """Knows what is due and what room there is. Other threads read only `has_due`, `has_backlog` and `wants_more`."""
+
+    def __init__(
+        self, store: EngineStore, runtime: EngineRuntime, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
+    ) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._held = held
+        self._pool = pool
+        self._peers = peers
+        self._poller = poller
+        self._timers = Timers(runtime.clock)
+        self._claimed: OrderedDict[str, None] = OrderedDict()
+        self._newcomers: dict[str, set[str]] = {}
+        """The tenants of each stored queue that have got due effects during another's backlog."""
+        self._started_first = Rate(runtime.clock, POLL_S, _FIRST_PER_POLL)
+        self._due = DueWork()
+        self._capacity = Capacity(runtime.clock, runtime.limits, held, pool)
+        self._overflow = Overflow(runtime.clock, self._due)
+        self._found_by_poll = False
+        self._backfills: dict[str, int] = {}
+        """The stored queues with a backfill, each with the number of claims that are still to look for live work."""
+
+    @property
+    def has_due(self) -> bool:
+        """Whether any effect is known to be due."""
+        return bool(self._due)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the last claim has left due effects, and they are still due."""
+        return self._capacity.backlog and self.has_due
+
+    @property
+    def wants_more(self) -> bool:
+        """Whether so few jobs are unfinished that a claim may follow."""
+        return self._held.unfinished <= self._capacity.refill_at
+
+    # Messages
+
+    def receive(self, message: Notice) -> None:
+        """Apply a message."""
+        named = self._runtime.named_queue
+        match message:
+            case DueEffect():
+                self._announce(message._replace(queue=named(message.queue)))
+            case Expected(effect, cause):
+                if effect.delay_s <= timings.HORIZON_S:  # A poll reports a later one in time.
+                    self._timers.add(named(effect.queue), effect.tenant_id, effect.delay_s, cause)
+            case Found(queue, tenant_ids):
+                self._found_by_poll = True
+                self._note_newcomers(named(queue), tenant_ids)
+                self._due.add(named(queue), tenant_ids)
+            case OthersPolled(free_queues, needed):
+                self._capacity.note_others(free_queues, needed=needed)
+            case PermitFreed(queue, tenant_id):
+                self._due.add_freed_permit(named(queue), tenant_id)
+            case RunEnded():
+                self._note_ended(message)
+            case _:
+                assert_never(message)
+
+    def _announce(self, effect: DueEffect) -> None:
+        queue = effect.queue
+        if effect.delay_s > 0:
+            self.receive(Expected(effect))
+        elif effect.effect_id and self._runtime.flow(task_of(queue)).batch:
+            self.receive(Expected(effect._replace(delay_s=timings.NEW_CALLS_GAP_S), cause="new calls"))
+        elif effect.effect_id not in self._claimed and not is_closed(self._runtime, queue, effect.tenant_id):
+            self._note_newcomers(queue, [effect.tenant_id])
+            if effect.effect_id:
+                self._due.add_effect(effect)
+            else:
+                self._due.add(queue, [effect.tenant_id])
+            self._overflow.note(queue)
+
+    def _note_newcomers(self, queue: str, tenant_ids: Sequence[str]) -> None:
+        if self._capacity.backlog:
+            new = [tenant_id for tenant_id in tenant_ids if not self._due.has_tenant(queue, tenant_id)]
+            self._newcomers.setdefault(queue, set()).update(new)
+
+    def _note_ended(self, run: RunEnded) -> None:
+        self._claimed.pop(run.returning_id, None)
+        self._capacity.note_finished(run.seconds)
+
+    # The next claim
+
+    def next_claim(self) -> NextClaim | NoClaim:
+        """Return the claim to make now, or when to ask again."""
+        for queue, tenant_id in self._timers.take():
+            self._runtime.controls.note_new_calls(queue, tenant_id)
+            self._announce(DueEffect(tenant_id, queue))
+        self._peers.set_full(full=self._capacity.is_full(has_work=bool(self._due)))
+        if turn := self._turn_beside_backlog():
+            return NextClaim(turn, _FIRST_PER_CLAIM, admission=None, starts_first=True)
+        first = self._due.first_queue(self._pool.duties()) if self._due else None
+        if first is None:
+            return NoClaim(self.idle_wait_s())
+        awaits_poll = self._poller.standby.is_active
+        self._poller.note_work()
+        if awaits_poll:  # The poll's result wakes the claimer.
+            return NoClaim(POLL_S)
+        admission = Admission.of(self._store, self._runtime, first)
+        count = self._capacity.wanted(is_backfill=first in self._backfills)
+        group_size = MAX_SHARED_TENANTS
+        if admission is not None:
+            count = self._capacity.permits_wanted(first)
+            group_size = admission.group_size
+        if count <= 0:
+            return NoClaim(min(timings.BUSY_CHECK_S, self._overflow.wait_s()))
+        if admission is not None and admission.across_tenants:  # It chooses the tenant, so it must know all of them.
+            return NextClaim(self._due.take_tenants(first, self._due.tenants(first)), count, admission)
+        return NextClaim(self._due.take(first, group_size), count, admission)
+
+    def idle_wait_s(self) -> float:
+        """Return how long `next_claim` would have nothing to do, unless a message arrives."""
+        if self._due:
+            return 0.0
+        self._overflow.note_caught_up()
+        self._capacity.note_caught_up(is_shared=not self._peers.is_alone)
+        return min(REST_S if self._pool.is_idle() else timings.RUNNING_CHECK_S, self._timers.wait_s())
+
+    def _turn_beside_backlog(self) -> Turn | None:
+        """No effect overtakes a waiting job of its own tenant and queue, or a queue that the worker serves first."""
+        while self._newcomers:
+            queue, tenant_ids = self._newcomers.popitem()
+            if not 0 < len(tenant_ids) <= _FIRST_PER_CLAIM or not self._may_start_first(queue):
+                continue
+            forms = stored_forms(queue, self._runtime.default_queue)
+            tenant_ids -= {job.effect.tenant_id for job in self._held.waiting() if job.effect.queue in forms}
+            if tenant_ids:
+                return self._due.take_tenants(queue, sorted(tenant_ids))
+        return None
+
+    def _may_start_first(self, queue: str) -> bool:
+        if queue in self._backfills:  # Most new effects belong to the backfill, and would leave no room for live ones.
+            return False
+        if self._started_first.recent() >= _FIRST_PER_POLL or not self._capacity.has_quick_backlog():
+            return False
+        duties = self._pool.duties()
+        is_served = broker_queue(queue) in duties.queues and not duties.in_order
+        return is_served and Admission.of(self._store, self._runtime, queue) is None
+
+    # Turns
+
+    def waiting_tenants(self, queue: str) -> list[str]:
+        """Return the tenants that wait for a turn in a stored queue, in order."""
+        return self._due.tenants(queue)
+
+    def pass_over(self, queue: str, tenant_ids: Sequence[str]) -> None:
+        """Return tenants of the current turn to this round, because the claim will not cover them."""
+        self._due.add(queue, tenant_ids, this_round=True)
+
+    def exchange_turn(self, turn: Turn, tenant_ids: list[str]) -> Turn:
+        """Pass over a turn, and return one of other waiting tenants."""
+        self.pass_over(turn.queue, turn.tenant_ids)
+        return self._due.take_tenants(turn.queue, tenant_ids)
+
+    def count_backfill_check(self, queue: str) -> bool:
+        """Return whether a stored queue's next claim must look for live work, and count that check."""
+        if not self._backfills.get(queue):
+            return False
+        self._backfills[queue] -= 1
+        return True
+
+    # The result of a claim
+
+    def note_claimed_by_id(self, queue: str) -> None:
+        """Note a claim of announced effects, which does not show whether others are due."""
+        self._capacity.backlog = queue in self._due or self.has_backlog
+
+    def note_claimed_in_order(self, queue: str, tenant_ids: Sequence[str], claim: Claim, seconds: float) -> None:
+        """Note a claim of the oldest effects, and how long it took."""
+        if claim.effects:
+            self._capacity.claim_size.note_claim(len(claim.effects), seconds)
+        self._capacity.backlog = claim.more or queue in self._due
+        if claim.more or claim.dead_lettered:
+            self._due.add_again(queue, tenant_ids, claim)
+            return
+        if self._found_by_poll and claim.effects:
+            self._poller.note_found()
+        self._found_by_poll = False
+
+    def note_admitted(self, queue: str, again: Sequence[str], claim: Claim | None, seconds: float) -> None:
+        """Note a claim with permits, how long it took, and the tenants that may be served `again`."""
+        if claim is not None:
+            self._capacity.note_permitted(queue, seconds, more=claim.more)
+        self._due.add_again(queue, again, claim)
+
+    def note_started_first(self, claimed: int) -> None:
+        """Note a claim beside a backlog, which it has not ended."""
+        self._started_first.note(max(1, claimed))
+        self._capacity.claim_size.note_other_work()
+        self._capacity.backlog = bool(self._due)
+
+    def note_submitted(self, jobs: Sequence[Job]) -> None:
+        """Remember claimed effects, whose announcements may still arrive."""
+        self._claimed.update(dict.fromkeys(job.effect.effect_id for job in jobs))
+        while len(self._claimed) > _REMEMBERED_CLAIMS:
+            self._claimed.popitem(last=False)
+
+    def note_skipped(self, skipped: int, claimed: int) -> None:
+        """Note that some of a claim's effects needed no process."""
+        self._capacity.note_skipped(skipped, claimed)
+
+    def note_backfill(self, queue: str, claim: Claim) -> None:
+        """Note whether a claim has met a backfill."""
+        if any(effect.rank == BACKFILL_RANK for effect in claim.effects):
+            self._backfills[queue] = _BACKFILL_CHECKS
+            self._capacity.claim_size.note_other_work()  # A live event may come to wait for the key of any outcome.
+        elif not self._backfills.get(queue):
+            self._backfills.pop(queue, None)
+
+    # Room for new effects, drains and follow-on tasks
+
+    def room(self) -> int:
+        """Return how many new effects would start about as soon here as on another worker."""
+        room = self._unused_room()
+        return max(0, min(room, self._capacity.refill_at - self._held.unfinished - self._capacity.reserved))
+
+    def _unused_room(self) -> int:
+        is_ready = self._runtime.controls.is_read and not (self._poller.standby.is_active or self._pool.is_stopping())
+        return self._capacity.wanted() if is_ready and self.idle_wait_s() > 0 else 0
+
+    def reserve_room(self, wanted: int) -> int:
+        """Reserve up to this much of the room that no due effect needs, and return how much."""
+        room = min(wanted, self._unused_room())
+        self._capacity.reserved += room
+        return room
+
+    def return_room(self, room: int) -> None:
+        """Take back room that was reserved."""
+        self._capacity.reserved -= room
+
+    # Other workers
+
+    def ask_others(self, queue: str) -> None:
+        """Note that other workers should poll for a stored queue."""
+        self._overflow.notices.append(queue)
+
+    def queues_for_others(self) -> Iterator[str]:
+        """Remove and yield the stored queues for which other workers should poll."""
+        while self._overflow.notices:
+            yield self._overflow.notices.pop()

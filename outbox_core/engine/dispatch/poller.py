@@ -1,0 +1,190 @@
+"""Poll for everything that a worker must know, in one command a second."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING
+
+from outbox_core.engine.dispatch import timings
+from outbox_core.engine.dispatch.loop import POLL_S, Loop
+from outbox_core.engine.dispatch.pacing import SearchGap
+from outbox_core.engine.limits.closed import ClosedQueues
+from outbox_core.engine.pauses.pauses_codec import scopes_for_tenant
+from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE, PauseKind, holds_tenant
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from outbox_core.engine.dispatch.peers import Peers
+    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.dispatch.standby import Standby
+    from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.polling import Polled, Polling, Waiting
+
+HORIZON = timedelta(seconds=timings.HORIZON_S)
+
+
+_BACKOFF = 3
+
+
+class Poller:
+    """Passes each result to `on_polled`, and its effects to `on_waiting`. It also finds the due entries of `app`.
+
+    Those also receive whether the poll is `thorough`: announcements may have been missed, so new work counts too.
+    Otherwise work is left to its listener for `patience_s`. That grows when commands are slow, so that workers do not
+    add to an overload by competing for every effect.
+    """
+
+    def __init__(
+        self, store: EngineStore, polling: Polling, runtime: EngineRuntime, pool: Pool, peers: Peers, standby: Standby
+    ) -> None:
+        self._store = store
+        self._polling = polling
+        self._runtime = runtime
+        self._pool = pool
+        self._peers = peers
+        self._closed = ClosedQueues(store, runtime)
+        self.standby = standby
+        self._poll_at = 0.0
+        self._polled_at = 0.0
+        self._gap_s = POLL_S
+        self._poll_s = 0.0
+        self._thorough = True
+        self._searches = SearchGap(runtime.clock, timings.SEARCH_COST, runtime.limits.sweep_tick.total_seconds())
+        self._pauses: Sequence[Scope] = ()
+        self._pauses_until = 0.0
+        self._last_revoked_at: datetime | None = None
+        self._unanswered_since: float | None = runtime.clock.monotonic()
+        self.app = ""
+        self.on_polled: list[Callable[[Polled], object]] = []
+        self.on_waiting: Callable[[Sequence[Waiting], bool], object] = lambda *_: None
+        self.loop = Loop("polling for work", self.step)
+
+    @property
+    def patience_s(self) -> float:
+        """How long new work is left to the worker to which it was announced."""
+        return min(POLL_S, timings.PATIENCE_S + timings.PATIENCE_POLLS * self._poll_s)
+
+    @property
+    def unanswered_s(self) -> float:
+        """How long the worker has waited for a poll to succeed, or 0 if the latest one has. This needs no command."""
+        since = self._unanswered_since
+        return 0.0 if since is None else self._runtime.clock.monotonic() - since
+
+    @contextmanager
+    def _awaiting_answer(self) -> Iterator[None]:
+        """Enclose a command. If it raises, the wait continues."""
+        if self._unanswered_since is None:
+            self._unanswered_since = self._runtime.clock.monotonic()
+        yield
+        self._unanswered_since = None
+
+    def poll_now(self) -> None:
+        """Make a thorough poll at once."""
+        self._thorough = True
+        self.poll_within(0.0)
+
+    def poll_within(self, seconds: float) -> None:
+        """Bring the next poll forward."""
+        self.standby.request_poll()
+        at = self._runtime.clock.monotonic() + seconds
+        if at < self._poll_at:
+            self._poll_at = at
+            self.loop.wake()
+
+    def note_work(self) -> None:
+        """Note that the worker has work, which ends a standby with a poll."""
+        self.standby.note_work()
+        if self.standby.needs_poll:
+            self.poll_within(0.0)
+
+    def note_found(self) -> None:
+        """Note that a poll led to a claim. The next polls come sooner, because more work may be left over."""
+        self._gap_s = min(POLL_S, self.patience_s * _BACKOFF)
+        self.poll_within(self.patience_s)
+
+    def pauses(self, tenant_ids: Sequence[str]) -> Mapping[str, frozenset[Scope]]:
+        """Return the tenants' pauses. They are read unless a recent poll found none, so a resume applies at once."""
+        if self._has_pauses():
+            known = {tenant_id: scopes_for_tenant(self._pauses, tenant_id) for tenant_id in tenant_ids}
+            if not any(known.values()):
+                return known
+        return self._store.group(tenant_ids).pauses()
+
+    def knows_no_paused_tenant(self) -> bool:
+        """Return whether a recent poll found that no tenant is paused."""
+        return self._has_pauses() and not holds_tenant(self._pauses)
+
+    def last_revoked_at(self) -> datetime | None:
+        """Return the time of the latest revocation, or None if no recent poll has read it."""
+        return self._last_revoked_at if self._has_pauses() else None
+
+    def _has_pauses(self) -> bool:
+        return self._runtime.clock.monotonic() < self._pauses_until
+
+    def step(self) -> float:
+        """Poll if it is time, and return the seconds until the next step."""
+        if self._pool.is_stopping():
+            return POLL_S
+        now = self._runtime.clock.monotonic()
+        wait_s = max(self._poll_at, self._polled_at + timings.MIN_POLL_GAP_S) - now
+        if wait_s > 0:
+            return wait_s
+        self._poll_at = now + timings.STANDBY_CHECK_S
+        if self.standby.begin(self._polled_at) and not self._has_overdue():
+            return 0.0
+        with self.standby.polling():
+            self._polled_at = now
+            self._poll_at = now + self._gap_s
+            self._gap_s = min(POLL_S, self._gap_s * _BACKOFF)
+            thorough, self._thorough = self._thorough, False
+            if thorough:
+                self._runtime.controls.note_new_calls()
+            self._poll(thorough=thorough)
+        return 0.0
+
+    def _has_overdue(self) -> bool:
+        with self._awaiting_answer():
+            return self._polling.has_due(self._pool.duties().queues, timedelta(seconds=self.patience_s))
+
+    def _poll(self, *, thorough: bool) -> None:
+        queues = self._pool.duties().queues
+        sent_at = self._runtime.clock.monotonic()
+        reads = self._closed.reads(queues)
+        with self._awaiting_answer():
+            polled = self._polling.poll(queues, HORIZON, timedelta(seconds=self.patience_s), self.app, reads)
+        if self._closed.note_polled(reads, polled, sent_at):
+            self.poll_within(0.0)
+        if not reads.searched:
+            used_s = min(POLL_S, self._runtime.clock.monotonic() - sent_at)
+            self._poll_s += timings.AVERAGE_WEIGHT * (used_s - self._poll_s)
+        self._pauses = polled.pauses
+        self._last_revoked_at = polled.last_revoked_at
+        # A pause or a revocation waits for copies to expire only if it finds a live worker's report.
+        if any(peer.worker_id == self._runtime.worker for peer in polled.peers):
+            self._pauses_until = sent_at + PAUSE_COPY_AGE.total_seconds()
+        self.standby.end()
+        if self._closed.queues or any(one.delay_s < -self.patience_s for one in polled.waiting):
+            self.standby.note_work()
+        self._peers.update(polled.peers)
+        claimable = replace(
+            polled, waiting=self._claimable([*polled.waiting, *polled.searched, *polled.joining_batches])
+        )
+        self.on_waiting(claimable.waiting, thorough)
+        for callback in self.on_polled:
+            callback(claimable)
+        started = self._runtime.clock.monotonic()
+        if polled.cut_at is not None and not self._searches.wait_s():
+            rest = self._polling.poll_rest(polled, queues, HORIZON, self._closed.queues)
+            self.on_waiting(self._claimable(rest), thorough)
+            self._closed.note_backlog(polled.cut_at)
+            self._searches.note(started)
+
+    def _claimable(self, waiting: Sequence[Waiting]) -> Sequence[Waiting]:
+        """Leave out the effects of paused tenants and closed limits, which stay due but cannot be claimed."""
+        paused = {scope.tenant_id for scope in self._pauses if scope.kind is PauseKind.TENANT}
+        return self._closed.note_waiting([one for one in waiting if one.tenant_id not in paused])

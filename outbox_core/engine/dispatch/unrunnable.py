@@ -1,0 +1,166 @@
+"""Keep a backlog of paused or unknown tasks from being claimed call by call.
+
+Once a claim has met such a call, later claims skip its task, while its calls are set aside in bulk. Those of an unknown
+task move to a stored queue of its own, where the workers that have the task claim them as usual. They
+move back once every worker of their queue has the task, because priorities apply only within a stored queue.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from outbox_core.engine.dispatch import timings
+from outbox_core.engine.dispatch.loop import POLL_S
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.stored_queues import (
+    broker_queue,
+    endpoint_of,
+    is_left_queue,
+    is_separate,
+    left_queue,
+    limited_queue,
+    needed_code,
+    task_of,
+    unlimited_queue,
+)
+from outbox_core.engine.pauses.scopes import Scope, Unrunnable
+from outbox_core.engine.run.runnable import drop_reason, is_paused
+from outbox_core.errors import AccessDeniedError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.engine.model.effect import Claim, Effect
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.store.finding import WorkFinder
+    from outbox_core.engine.store.handles import EngineStore
+
+_CALLS_PER_WRITE = 1_000
+_SAMPLE = 50
+
+
+class _WorkersWithTask(NamedTuple):
+    some_have_it: bool
+    all_have_it: bool
+
+
+class UnrunnableTasks:
+    """`skipped` are the calls that remain to be set aside. Only the thread that claims uses it."""
+
+    def __init__(self, store: EngineStore, finder: WorkFinder, runtime: EngineRuntime) -> None:
+        self._store = store
+        self._finder = finder
+        self._runtime = runtime
+        self._write_at = 0.0
+        self._return_at = 0.0
+        self._tenants: set[str] = set()
+        self._unknown_queues: set[str] = set()
+        self.skipped: dict[Unrunnable, None] = {}
+
+    def note(self, claim: Claim, pauses: Mapping[str, frozenset[Scope]]) -> None:
+        """Find the paused and unknown tasks of a claim."""
+        for effect in claim.effects:
+            if effect.call is None:
+                continue
+            handler = self._runtime.tasks.get(effect.name)
+            scopes = pauses.get(effect.tenant_id, ())
+            pause = next((one for one in scopes if is_paused(effect, handler, frozenset([one]))), None)
+            if pause is not None:
+                needs_permit = is_separate(effect.queue) or self._runtime.limits.tenant_slots
+                if claim.more or needs_permit:
+                    self._skip(effect, pause)
+            elif not handler and not drop_reason(effect, claim.claimed_at):
+                self._note_unknown(effect, claim.claimed_at)
+
+    def _note_unknown(self, effect: Effect, now: datetime) -> None:
+        own_queue = limited_queue(unlimited_queue(effect.queue), effect.name)
+        self._close(self._runtime.named_queue(own_queue), now)
+        self._unknown_queues.add(self._runtime.named_queue(left_queue(effect.queue, effect.name)))
+        if not is_separate(effect.queue):
+            self._skip(effect, pause=None)
+
+    def _skip(self, effect: Effect, pause: Scope | None) -> None:
+        if not self.skipped:  # The claimed calls are then pending again, and are set aside with the others.
+            self._write_at = self._runtime.clock.monotonic() + timings.SET_ASIDE_DELAY_S
+        self._tenants.add(effect.tenant_id)
+        self.skipped[Unrunnable(effect.queue, effect.name, pause)] = None
+
+    def _close(self, queue: str, now: datetime) -> None:
+        self._runtime.controls.note_unknown(queue, now)
+        self._unknown_queues.add(queue)
+
+    def _workers_with_task(self, queue: str) -> _WorkersWithTask:
+        """Read whether the live workers of a task's stored queue have it. Without access, none is assumed to."""
+        try:
+            workers = self._store.workers.all()
+        except AccessDeniedError:
+            return _WorkersWithTask(some_have_it=False, all_have_it=False)
+        consumers = [one for one in workers if one.alive and one.consumes(broker_queue(queue))]
+        has_task = [needed_code(queue) in (*one.tasks, *one.bots) for one in consumers]
+        return _WorkersWithTask(some_have_it=any(has_task), all_have_it=all(has_task))
+
+    def split(self, tenant_ids: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
+        """Return the tenants to claim for now and next. Skipped calls must not hide those of another tenant."""
+        if not self.skipped:
+            self._tenants.clear()
+        with_skipped = [tenant_id for tenant_id in tenant_ids if tenant_id in self._tenants]
+        others = [tenant_id for tenant_id in tenant_ids if tenant_id not in self._tenants]
+        return (with_skipped, others) if with_skipped else (others, ())
+
+    def return_if_known(self, claim: Claim) -> None:
+        """After a claim from a backlog that was set aside, move some of it back unless a worker lacks the task."""
+        runtime = self._runtime
+        queue = claim.effects[0].queue
+        name = task_of(queue)
+        if not (name and claim.more) or runtime.clock.monotonic() < self._return_at:
+            return
+        if runtime.quota(name) or runtime.tasks.get(name) is None:
+            return
+        self._return_at = runtime.clock.monotonic() + POLL_S
+        if not self._workers_with_task(queue).all_have_it:
+            return
+        if self._finder.return_known(queue, _CALLS_PER_WRITE):
+            self._return_at = 0.0
+            hint_queue(runtime.hints, claim.effects[0].tenant_id, unlimited_queue(queue))
+
+    def claim_size(self, queue: str, wanted: int) -> int:
+        """Return how many effects to claim. The occasional claim of an unknown task's calls needs no process."""
+        if is_left_queue(queue) and self._runtime.controls.is_unknown(queue):
+            return 0
+        if not self._lacks_code(queue):
+            return wanted
+        if self._runtime.controls.is_unknown(queue):
+            return 0
+        if self._workers_with_task(queue).some_have_it:
+            self._close(queue, self._finder.now())
+            return 0
+        return max(wanted, _SAMPLE)
+
+    def _lacks_code(self, queue: str) -> bool:
+        """A claim without a permit could take an effect for which another worker has just got one."""
+        name = needed_code(queue)
+        if not name or self._runtime.handler(name):
+            return False
+        return queue in self._unknown_queues or not (is_left_queue(queue) or endpoint_of(queue))
+
+    def set_some_aside(self) -> None:
+        """Make one write, if it is time. After an error, the task is skipped only once a claim meets it again."""
+        clock = self._runtime.clock
+        started_at = clock.monotonic()
+        if not self.skipped or started_at < self._write_at:
+            return
+        calls = next(iter(self.skipped))
+        del self.skipped[calls]
+        in_force = {pause.scope for pause in self._store.pauses.all()}
+        self.skipped = {one: None for one in self.skipped if _is_still_unrunnable(one, in_force)}
+        if _is_still_unrunnable(calls, in_force) and self._finder.set_aside(calls, _CALLS_PER_WRITE):
+            self.skipped[calls] = None
+        self._write_at = started_at + max(
+            timings.RUNNING_CHECK_S, timings.SET_ASIDE_COST * (clock.monotonic() - started_at)
+        )
+
+
+def _is_still_unrunnable(calls: Unrunnable, pauses: set[Scope]) -> bool:
+    is_unknown_task = calls.pause is None
+    return is_unknown_task or calls.pause in pauses

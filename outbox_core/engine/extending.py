@@ -1,0 +1,110 @@
+"""The points at which a feature joins the engine."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.dispatch.loop import Loop
+    from outbox_core.engine.model.effect import Claim
+    from outbox_core.engine.model.job import Finished, Job
+    from outbox_core.engine.model.outcomes import Outcome, Rerouted
+    from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.store.handles import EngineGroup, EngineTenants
+    from outbox_core.engine.store.polling import Polled
+
+
+@dataclass(slots=True, kw_only=True)
+class Accepting:
+    """A claim whose jobs are about to be checked."""
+
+    claim: Claim
+    jobs: Sequence[Job]
+    stores: EngineTenants
+    group: EngineGroup | None
+    """A handle for all of the claim's tenants. Only a dispatcher has one."""
+    pauses: Mapping[str, frozenset[Scope]]
+    """The pauses of each tenant, as far as they have been read."""
+    known: Mapping[str, object]
+    """What the feature that stored these effects as claimed had already read, by tenant."""
+
+    def read_missing_pauses(self) -> None:
+        """Add the pauses of the claim's tenants that `pauses` lacks."""
+        pauses = dict(self.pauses)
+        for effect in self.claim.effects:
+            if effect.tenant_id not in pauses:
+                pauses[effect.tenant_id] = self.stores(effect.tenant_id).pauses()
+        self.pauses = pauses
+
+
+class Kind(Protocol):
+    """Prepares, checks and runs one kind of stored work, such as the calls of tasks.
+
+    The engine passes on the runtime and the stores that it was given, so a feature's kind receives its own subclasses.
+    """
+
+    job_class: type[Job]
+
+    def prepare(self, accepting: Accepting) -> None:
+        """Read what `check` needs, once for each claim. Every kind receives all of the claim's jobs."""
+
+    def set_policy(self, runtime: EngineRuntime, job: Job) -> None:
+        """Copy the retry policy, time limit and retention of the job's code to the job."""
+
+    def check(self, runtime: EngineRuntime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
+        """Return the outcome of a job that must not run, or None if it must. Calls no user code and no store."""
+
+    def is_batch(self, runtime: EngineRuntime, job: Job) -> bool:
+        """Return whether the job runs through `run_batch`."""
+
+    def run(self, stores: EngineTenants, runtime: EngineRuntime, job: Job) -> Outcome | None:
+        """Run a job and return its outcome, or None if there is nothing to store."""
+
+    def run_batch(self, stores: EngineTenants, runtime: EngineRuntime, jobs: Sequence[Job]) -> Sequence[Outcome | None]:
+        """Run the jobs of a batch together, and return an outcome for each."""
+
+    def needs_transaction(self, finished: Finished) -> bool:
+        """Return whether `write_with` stores something with this outcome, which may be of any kind."""
+
+    def write_with(self, stores: EngineTenants, transaction: Transaction, finished: Sequence[Finished]) -> None:
+        """Store what must commit together with these outcomes, which may be of any kind."""
+
+
+Redirect: TypeAlias = "Callable[[Job], Rerouted | None]"
+"""Returns the outcome that moves a job to the stored queue of other workers, or None if this worker keeps the job."""
+
+
+class Gate:
+    """Keeps some work from starting in this worker. This base class lets everything start."""
+
+    def room(self, queue: str, wanted: int) -> int:  # noqa: ARG002 - for subclasses
+        """Return how many of the `wanted` effects of a stored queue may be claimed."""
+        return wanted
+
+    def redirect(self) -> Redirect | None:
+        """Return a function that decides about the jobs of one claim, and may keep what it reads for that claim."""
+        return None
+
+    def admit(self, jobs: list[Job]) -> list[Job]:
+        """Return those of a claim's checked jobs that may start, and finish the others."""
+        return jobs
+
+    def note_ended(self, job: Job, duration_s: float) -> str:  # noqa: ARG002 - for subclasses
+        """Note that a job has run. Return the stored queue that has room again as a result, or ""."""
+        return ""
+
+
+class Companion(Protocol):
+    """A feature's thread that stores effects as claimed. A worker that stops waits for it before the last write."""
+
+    @property
+    def loop(self) -> Loop:
+        """The thread, which starts and stops with those of the dispatcher."""
+
+    def note_polled(self, polled: Polled) -> None:
+        """Take the result of a poll. Never blocks."""

@@ -1,0 +1,1 @@
+"""Ordering keys and unique keys: their model, stored form and queries."""

@@ -1,0 +1,51 @@
+"""Staged work: the unique calls and published events that a worker completes after their transaction has committed.
+
+Merging a call changes a stored task, and numbering an event holds up the tenant's later events. So an application's
+transaction does neither, and only inserts a blocked effect. A unique call is stored as its own task, and an event as a
+call of `outbox.relay`. Both have an ordering key, so a worker of release 0.4.0 runs them in order as ordinary tasks.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import NamedTuple
+
+from outbox_core.common.ids import join_key
+from outbox_core.engine.model.flow import OrderingKey
+
+RELAY = "outbox.relay"
+"""The task that holds a staged event, or a row of a SQL transaction that could not be stored."""
+
+RELAYED = "relayed"
+"""The outcome of staged work that lives on in the log or in another task. Its id then names no task."""
+
+RELAYED_KEPT = timedelta(minutes=1)
+"""How long such an effect stays, so that a write which is repeated after a lost response finds it."""
+
+_STAGED = "#staged"
+EVENTS_KEY = OrderingKey(join_key(_STAGED, "events"), blocks=False)
+
+UNMERGED = "+"
+"""Begins the `unique_key` of a staged call, so that no other call is merged into it."""
+
+
+class StagedKey(NamedTuple):
+    """A tenant's staged calls with one unique key or, without a key, its staged events."""
+
+    tenant_id: str
+    unique_key: str = ""
+
+
+def unmerged(unique_key: str) -> str:
+    """Return the stored `unique_key` of a key's staged calls."""
+    return UNMERGED + unique_key
+
+
+def key_of_calls(unique_key: str) -> OrderingKey:
+    """Return the ordering key of the staged calls that have none of their own."""
+    return OrderingKey(join_key(_STAGED, unique_key), blocks=False)
+
+
+def is_staging_key(ordering_key: str) -> bool:
+    """Return whether an ordering key exists only to order staged work."""
+    return ordering_key.startswith(join_key(_STAGED, ""))

@@ -1,0 +1,1 @@
+"""Concurrency and rate limits: the model, stored form, queries and claims of permits."""

@@ -1,0 +1,109 @@
+"""A worker's claims that need permits, and when it tries again after a refusal."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from outbox_core.engine.dispatch import timings
+from outbox_core.engine.dispatch.messages import Expected
+from outbox_core.engine.model.effect import Claim, DueEffect
+from outbox_core.engine.model.stored_queues import broker_queue, is_separate
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from outbox_core.engine.dispatch.due import Turn
+    from outbox_core.engine.dispatch.peers import Peers
+    from outbox_core.engine.dispatch.planner import Planner
+    from outbox_core.engine.dispatch.poller import Poller
+    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.limits.admission import Admission
+    from outbox_core.engine.limits.turns import NextTurn, QueueLimit
+    from outbox_core.engine.model.work_kind import WorkKind
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.settle.held import HeldJobs
+
+
+class AdmittedClaims:
+    """The part of `Claimer` that serves the stored queues with a limit or a batch."""
+
+    def __init__(
+        self, runtime: EngineRuntime, planner: Planner, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
+    ) -> None:
+        self._runtime = runtime
+        self._planner = planner
+        self._held = held
+        self._pool = pool
+        self._peers = peers
+        self._poller = poller
+        self._limited_tenants: dict[str, set[str]] = defaultdict(set)
+
+    def claim(
+        self, admission: Admission, turn: Turn, tenant_ids: Sequence[str], wanted: int, slowed: Sequence[WorkKind]
+    ) -> Claim | None:
+        """Claim in order. Beside other workers, take only as many effects as were announced to this one.
+
+        A limited task has its own stored queue, so the tenants in which it is `slowed` are left out. Under TENANT_SLOTS
+        alone, unwritten outcomes keep their permits, which already bounds them.
+        """
+        left_out = {work.tenant_id for work in slowed} if is_separate(turn.queue) else set()
+        if not admission.across_tenants:
+            tenant_ids = [tenant_id for tenant_id in tenant_ids if tenant_id not in left_out]
+        if not tenant_ids:
+            return None
+        others = len(self._peers.others(self._peers.queue_topic(turn.queue)))
+        takes_only_announced = others > 0 and bool(turn.announced) and not turn.has_freed_permit
+        if takes_only_announced:
+            wanted = min(wanted, len(turn.announced))
+        known = self._limited_tenants[turn.queue]
+        if admission.across_tenants:
+            known.update(tenant_ids)
+        started_at = self._runtime.clock.monotonic()
+        claim = admission.claim(
+            tenant_ids,
+            wanted,
+            suspects=not self._held.has_suspect(),
+            paused=self._paused(admission, left_out),
+            if_refused=turn.has_only_freed_permits,
+            known=known,
+        )
+        claimed = len(claim.effects) if claim else 0
+        used_s = self._runtime.clock.monotonic() - started_at
+        has_own_share = takes_only_announced and claimed >= len(turn.announced)
+        again = [] if has_own_share else [limit.tenant_id for limit in admission.limits if limit.more]
+        self._planner.note_admitted(turn.queue, again, claim, used_s)
+        self._plan_later_claims(admission, again, competitors=0 if claimed else others)
+        return claim
+
+    def _plan_later_claims(self, admission: Admission, again: Collection[str], *, competitors: int) -> None:
+        """Set a timer for each limit that must wait, unless its tenant is due `again`, and pass on the turns."""
+        for limit in (*admission.limits, *admission.tenant_slots):
+            if limit.wait_s and limit.tenant_id not in again:
+                self._try_later(limit, competitors)
+            if limit.next_turn is not None:
+                self._pass_turn(limit, limit.next_turn)
+
+    def _paused(self, admission: Admission, left_out: Collection[str]) -> Collection[str] | None:
+        """Return the tenants that a limit across tenants must not choose, or None if it is to read the paused ones."""
+        if self._poller.knows_no_paused_tenant():
+            return left_out
+        if not left_out:
+            return None
+        return [*left_out, *admission.read_paused_tenants()]
+
+    def _try_later(self, limit: QueueLimit, competitors: int) -> None:
+        gaps = min(competitors, 1) if limit.is_reserved else competitors
+        delay_s = limit.wait_s + gaps * timings.REFUSED_GAP_S
+        self._planner.receive(Expected(DueEffect(limit.tenant_id, limit.queue, delay_s), cause="permit"))
+
+    def _pass_turn(self, limit: QueueLimit, turn: NextTurn) -> None:
+        """Claim for another queue of the limit or, if this worker does not consume it, tell those that do."""
+        if self._runtime.named_queue(turn.queue) == limit.queue:  # A worker of release 0.5.0 serves that form itself.
+            return
+        if broker_queue(turn.queue) in self._pool.duties().queues:
+            effect = DueEffect(limit.tenant_id, turn.queue, turn.wait_s)
+            message = Expected(effect, cause="turn") if turn.wait_s else Expected(effect)
+            self._planner.receive(message)
+        elif not turn.is_timed:
+            self._planner.ask_others(turn.queue)

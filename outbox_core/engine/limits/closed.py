@@ -1,0 +1,77 @@
+"""Keep the backlogs that a hold or a slow rate has closed from costing a worker's polls any commands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from outbox_core.engine.dispatch import timings
+from outbox_core.engine.dispatch.pacing import SearchGap
+from outbox_core.engine.limits.admission import ALL_TENANTS, is_closed
+from outbox_core.engine.model.stored_queues import broker_queue, task_of
+from outbox_core.engine.store.polling import LimitReads
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.polling import Polled, Waiting
+
+
+class ClosedQueues:
+    """The stored `queues` in which some tenant's due effects cannot start.
+
+    A poll searches them for their other tenants, unless they are closed to all.
+    """
+
+    def __init__(self, store: EngineStore, runtime: EngineRuntime) -> None:
+        self._runtime = runtime
+        self._store = store
+        self._searches = SearchGap(runtime.clock, timings.SEARCH_COST, runtime.limits.sweep_tick.total_seconds())
+        self.queues: set[str] = set()
+
+    def reads(self, consumed: Collection[str]) -> LimitReads:
+        """Return what the next poll is to read."""
+        self.queues = {queue for queue in self.queues if broker_queue(queue) in consumed}
+        searched = []
+        if not self._searches.wait_s():
+            searched = [queue for queue in sorted(self.queues) if not is_closed(self._runtime, queue, ALL_TENANTS)]
+        batches = list(filter(self._is_batched, sorted(self.queues)))
+        return LimitReads(closed=tuple(self.queues), searched=searched, batches=batches, controls=True)
+
+    def note_polled(self, reads: LimitReads, polled: Polled, sent_at: float) -> bool:
+        """Take a poll's controls. Returns whether an operator may have opened a limit, so that a poll should follow."""
+        runtime = self._runtime
+        if reads.searched:
+            backlogs = filter(self._is_batched, {one.queue for one in polled.searched})
+            self.queues -= set(reads.searched).difference(backlogs)  # `note_waiting` adds those that are still closed.
+            self._searches.note(sent_at)
+        if polled.controls is None:
+            return False
+        controls = runtime.controls.stored
+        if polled.controls != controls.version:
+            controls = self._store.limiters.controls()
+        is_opened = runtime.controls.update(controls, self._store.maintenance.estimated_now())
+        if is_opened:
+            self._searches.end()
+        return is_opened
+
+    def note_backlog(self, queue: str) -> None:
+        """Search a batch's backlog within the next polls. Separate commands would outnumber those of its claims."""
+        if self._is_batched(queue):
+            self.queues.add(queue)
+
+    def _is_batched(self, queue: str) -> bool:
+        return self._runtime.flow(task_of(queue)).batch is not None
+
+    def note_waiting(self, waiting: Sequence[Waiting]) -> list[Waiting]:
+        """Note the queues that are closed to any of these effects, and return the effects that may start soon."""
+        found = []
+        for one in waiting:
+            if not is_closed(self._runtime, one.queue, one.tenant_id):
+                found.append(one)
+                continue
+            self.queues.add(one.queue)
+            if one.delay_s > 0 and self._is_batched(one.queue):  # It may fill its batch.
+                found.append(one)
+        return found

@@ -1,0 +1,151 @@
+"""Operators' overrides of limits, and the holds that are in force. Workers keep a copy, which their polls refresh."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from outbox_core.engine.limits.quotas import Quota
+
+OVERRIDABLE = ("rate_limit", "burst", "concurrency")
+
+_NOTICE = timedelta(seconds=2)
+"""Workers look at a limit again this long before it opens, which leaves time for a poll and for setting a timer."""
+
+_LONGEST_WAIT = timedelta(seconds=30)
+"""A worker does not learn that another one has returned unused rate, so it asks again after this long."""
+
+_UNKNOWN_WAIT = timedelta(seconds=15)
+"""How often a worker claims some calls of a task that it lacks, to log them and to end those that have expired."""
+
+_MAX_WAITS = 100_000
+
+
+class Hold(NamedTuple):
+    """Nothing starts before `until`. `by` names the task, or the operator and the reason."""
+
+    until: datetime = EPOCH
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Override:
+    """The `values` of OVERRIDABLE that replace the code's. None removes that part of the limit.
+
+    `replaced` has the value that the code had when each was set. Release 0.5.0 did not store it.
+    """
+
+    values: Mapping[str, Any]
+    by: str
+    why: str
+    at: datetime
+    replaced: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Controls:
+    """The overrides and holds, by the keys of their limiters. Any change gives another `version`."""
+
+    overrides: Mapping[str, Override] = field(default_factory=dict)
+    holds: Mapping[str, Hold] = field(default_factory=dict)
+    version: int = field(default=0, compare=False)
+
+    def applied(self, quota: Quota, tenant_id: str) -> Quota:
+        """Return the limit that is in force. A tenant's override wins over the one for all tenants."""
+        for key in dict.fromkeys((quota.key, quota.limiter_key(tenant_id))):
+            if override := self.overrides.get(key):
+                quota = quota.changed(override.values)
+        return quota
+
+    def hold(self, quota: Quota, tenant_id: str) -> Hold:
+        """Return the longer of the holds of all tenants and of this one. It may have ended."""
+        return max(self.holds.get(key, _NO_HOLD) for key in (quota.key, quota.limiter_key(tenant_id)))
+
+    def restricts(self, quota: Quota) -> bool:
+        """Return whether calls need permits. An operator can limit a task that has no limit in its code."""
+        return quota.limits or quota.key in self.holds or self.applied(quota, "").limits
+
+
+_NO_HOLD = Hold()
+
+
+class KnownControls:
+    """A process's copy of the controls, and the times at which the rates that refused it allow another start."""
+
+    def __init__(self) -> None:
+        self.stored = Controls()
+        self._read_at = EPOCH
+        self._waits: dict[str, datetime] = {}
+        self._unknown: dict[str, datetime] = {}
+        self._filling: dict[str, dict[str, datetime]] = {}
+
+    @property
+    def is_read(self) -> bool:
+        """Whether `update` has been called."""
+        return self._read_at > EPOCH
+
+    def update(self, stored: Controls, now: datetime) -> bool:
+        """Replace the copy. Returns whether an operator may have allowed more."""
+        before = self.stored
+        self.stored = stored
+        if now < self._read_at - CLOCK_TOLERANCE:  # The server's clock has gone back, so the noted times are too late.
+            self._waits = {}
+            self._unknown = {}
+            self._filling = {}
+        self._read_at = now
+        holds = ((hold, stored.holds.get(key, _NO_HOLD)) for key, hold in before.holds.items())
+        is_released = any(old.until > max(new.until, now + _NOTICE) for old, new in holds)
+        is_changed = stored is not before and stored.overrides != before.overrides
+        if is_changed or len(self._waits) > _MAX_WAITS:
+            self._waits = {}
+        return is_released or is_changed
+
+    def note_wait(self, key: str, now: datetime, wait_s: float) -> None:
+        """Note how long a limiter's rate allows no start."""
+        wait = timedelta(seconds=wait_s)
+        if wait > _NOTICE:
+            self._waits[key] = now + min(wait, _LONGEST_WAIT)
+        else:
+            self._waits.pop(key, None)
+
+    def note_unknown(self, queue: str, now: datetime) -> None:
+        """Note that this process has no code for the effects of a stored queue."""
+        self._unknown[queue] = now + _UNKNOWN_WAIT
+
+    def is_unknown(self, queue: str) -> bool:
+        """Return whether that was noted recently."""
+        return self._unknown.get(queue, EPOCH) > self._read_at
+
+    def note_filling(self, queue: str, tenant_id: str, now: datetime, wait_s: float) -> None:
+        """Note how long a tenant's batch waits for more calls."""
+        filling = self._filling.setdefault(queue, {})
+        filling[tenant_id] = now + min(timedelta(seconds=wait_s), _LONGEST_WAIT)
+        if not wait_s:
+            filling.pop(tenant_id, None)
+
+    def note_new_calls(self, queue: str = "", tenant_id: str = "") -> None:
+        """Note that a batch, or without arguments any, may now be full."""
+        if tenant_id:
+            self._filling.get(queue, {}).pop(tenant_id, None)
+        else:
+            self._filling = {}
+
+    def is_filling(self, queue: str, tenant_id: str) -> bool:
+        """Return whether a tenant's batch is not about to start."""
+        return self._filling.get(queue, {}).get(tenant_id, EPOCH) > self._read_at + _NOTICE
+
+    def filling_tenants(self, queue: str) -> list[str]:
+        """Return the tenants for which `is_filling` is true."""
+        return [tenant_id for tenant_id in list(self._filling.get(queue, ())) if self.is_filling(queue, tenant_id)]
+
+    def is_closed(self, quota: Quota, tenant_id: str) -> bool:
+        """Return whether nothing of a tenant, or for "" of any tenant, can start soon after the copy was read."""
+        waits_until = self._waits.get(quota.limiter_key(tenant_id), EPOCH)
+        return max(waits_until, self.stored.hold(quota, tenant_id).until) > self._read_at + _NOTICE

@@ -1,0 +1,1 @@
+"""What an effect, a claim, a job and an outcome are. No I/O."""

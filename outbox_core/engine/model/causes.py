@@ -1,0 +1,136 @@
+"""Record the event on whose behalf a task or bot publishes events and calls tasks.
+
+The cause is part of the trace context. So it passes through transactions and relays, including those of release 0.4.0,
+and costs no command.
+
+The calls of a batch would each have to list all of its events. They name the batch instead, and one write adds the
+batch to its events, before its first call or event is stored.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from types import MappingProxyType
+from typing import TYPE_CHECKING, NamedTuple
+
+from outbox_core.common.ids import is_event_id, is_id, join_key, split_key
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from outbox_core.engine.model.effect import Effect
+
+CAUSE = "outbox_cause"
+"""The entry of an event's or a call's trace context that holds its `Cause`."""
+
+SOURCE = "outbox_source"
+"""The entry by which erasure finds a call. It is the key of the event, or of the batch, whose data the caller had."""
+
+PUBLISHER = "outbox_publisher"
+"""The entry of an event's trace context with the key of the task or batch that has published it."""
+
+MAX_DEPTH = 100
+"""A longer chain of events raises an alarm."""
+
+_BATCH = "#batch"
+_MAX_DEPTH_DIGITS = 18
+
+current_cause: ContextVar[Mapping[str, str]] = ContextVar("outbox_cause", default=MappingProxyType({}))
+"""What the current run adds to the trace context of its calls."""
+
+
+class Caller(NamedTuple):
+    """The running task or batch. `record` is called before it makes a call or publishes an event."""
+
+    key: str
+    record: Callable[[], None] | None = None
+
+
+current_caller: ContextVar[Caller | None] = ContextVar("outbox_caller", default=None)
+
+
+def trace_of_call() -> Mapping[str, str]:
+    """Return what the current run adds to a new call's trace context. In a batch, it may raise TransientError."""
+    caller = current_caller.get()
+    if caller and caller.record:
+        caller.record()
+    return current_cause.get()
+
+
+def trace_of_event() -> dict[str, str]:
+    """Like `trace_of_call`, for a new event."""
+    cause = only_cause(trace_of_call())
+    caller = current_caller.get()
+    return {**cause, PUBLISHER: caller.key} if caller else cause
+
+
+class Cause(NamedTuple):
+    """The event whose subscriber has published another event."""
+
+    tenant_id: str
+    """That event's tenant."""
+    event_id: str
+    """That event's id."""
+    subscription: str
+    """The subscription that it had matched."""
+    depth: int
+    """The number of events in the chain up to that event, and including it."""
+
+
+def read_cause(trace: Mapping[str, str]) -> Cause | None:
+    """Return the cause in a trace context, or None if it has no valid one."""
+    match split_key(trace.get(CAUSE, "")):
+        case [tenant_id, event_id, subscription, depth] if is_id(tenant_id) and is_event_id(event_id):
+            is_number = depth.isdecimal() and len(depth) <= _MAX_DEPTH_DIGITS
+            return Cause(tenant_id, event_id, subscription, int(depth)) if is_number else None
+        case _:
+            return None
+
+
+def only_cause(trace: Mapping[str, str]) -> dict[str, str]:
+    """Return the part of a trace context that holds its cause."""
+    return {CAUSE: trace[CAUSE]} if CAUSE in trace else {}
+
+
+def batch_source(tenant_id: str, claim_id: str) -> str:
+    """Return the SOURCE of the calls that a batch has made."""
+    return join_key(tenant_id, _BATCH, claim_id)
+
+
+def is_batch_source(source: str) -> bool:
+    """Return whether a SOURCE is that of a batch, and so may stand for several events."""
+    return _BATCH in split_key(source)
+
+
+def caused_by(effect: Effect) -> dict[str, str]:
+    """Return `current_cause` for the run of an effect. It is empty unless an event has led to that effect."""
+    cause = _cause_of(effect)
+    if cause is None:
+        return {}
+    source = effect.trace.get(SOURCE) or join_key(cause.tenant_id, cause.event_id)
+    return _entries(cause, source)
+
+
+def caused_by_batch(effects: Sequence[Effect], claim_id: str) -> dict[str, str]:
+    """Return `current_cause` for a batch. The longest chain counts, so that a loop is noticed."""
+    if len(effects) == 1:
+        return caused_by(effects[0])
+    causes = [cause for cause in map(_cause_of, effects) if cause]
+    if not causes:
+        return {}
+    deepest = max(causes, key=lambda cause: cause.depth)
+    return _entries(deepest, batch_source(effects[0].tenant_id, claim_id))
+
+
+def _entries(cause: Cause, source: str) -> dict[str, str]:
+    return {CAUSE: join_key(*map(str, cause)), SOURCE: source}
+
+
+def _cause_of(effect: Effect) -> Cause | None:
+    """A subscriber has the trace context of its event. Any other task passes on the cause that its caller gave it."""
+    carried = read_cause(effect.trace) if effect.trace else None
+    origin = effect.call.origin if effect.call else effect
+    if origin is None or SOURCE in effect.trace:
+        return carried
+    depth = carried.depth + 1 if carried else 1
+    return Cause(effect.tenant_id, origin.event_id, origin.sub_id, depth)

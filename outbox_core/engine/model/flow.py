@@ -1,0 +1,188 @@
+"""The flow control options of bots and tasks, and the stored fields that they produce."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import as_id, fitting_id, join_key
+from outbox_core.common.limits import as_duration
+from outbox_core.common.user_code import require_synchronous
+from outbox_core.engine.limits.quotas import Limit, Quota, require_between
+from outbox_core.engine.model.batches import Batch
+from outbox_core.engine.model.stored_queues import is_queue_name, limited_queue
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.common.limits import Limits
+
+
+LAUNCH_KEYS = "#launch|"
+"""Begins the ordering keys of the launches of tasks."""
+
+MAX_PRIORITY = 255
+BACKFILL_RANK = 1_000
+"""The rank of a backfill's work and of the calls of `tasks again`, which follows that of every priority."""
+
+BACKFILL_POSITIONS = 2**62
+"""Added to their positions, so that live effects get an ordering key before them."""
+
+_MAX_ATTEMPTS = 1_000
+_MAX_DOUBLINGS = 64
+_MAX_KEY_CHARS = 200
+_MAX_OWN_BACKOFF = timedelta(days=1)
+_BATCH_HAS_NO_ORDER = "ordering_key: the calls of a batch run together, so they cannot be ordered"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetryPolicy:
+    """A bot's retries. `backoff` is a first delay that doubles, or one delay per retry. None uses the settings."""
+
+    max_attempts: int | None = None
+    backoff: timedelta | tuple[timedelta, ...] | None = None
+
+    @classmethod
+    def parse(cls, max_attempts: int | None, backoff: object) -> RetryPolicy:
+        """Validate the options of `@bot`. Raises InvalidInputError."""
+        if max_attempts is not None:
+            require_between("max_attempts", max_attempts, 1, _MAX_ATTEMPTS)
+        if isinstance(backoff, list | tuple) and backoff:
+            delays = tuple(as_duration(delay, "backoff") for delay in backoff)
+            return cls(max_attempts=max_attempts or len(delays) + 1, backoff=delays)
+        return cls(max_attempts=max_attempts, backoff=None if backoff is None else as_duration(backoff, "backoff"))
+
+    def attempts(self, limits: Limits) -> int:
+        """Return how many attempts an effect has."""
+        return self.max_attempts or limits.max_effect_attempts
+
+    def exhausted(self, used: int, limits: Limits) -> bool:
+        """Return whether a claimed effect must not run. One crash never ends it, because it may not have started."""
+        return used >= (max(2, self.max_attempts) if self.max_attempts else limits.max_effect_attempts)
+
+    def delay(self, earlier_failures: int, limits: Limits) -> timedelta:
+        """Return the delay after a failed attempt, before jitter."""
+        if isinstance(self.backoff, tuple):
+            return self.backoff[min(earlier_failures, len(self.backoff) - 1)]
+        first = limits.backoff_base if self.backoff is None else self.backoff
+        cap = limits.backoff_cap if self.backoff is None else max(first, _MAX_OWN_BACKOFF)
+        doublings = min(earlier_failures, _MAX_DOUBLINGS)
+        delay_s = first.total_seconds() * 2**doublings
+        return timedelta(seconds=min(delay_s, cap.total_seconds()))
+
+
+@dataclass(frozen=True, slots=True)
+class OrderingKey:
+    """A key within a tenant. If it `blocks`, the effect keeps the key while it is a dead letter."""
+
+    name: str
+    blocks: bool = True
+
+    def fields(self, position: int, rank: int = 0) -> dict[str, Any]:
+        """Return the stored fields of an effect that starts to wait for the key."""
+        if rank == BACKFILL_RANK:
+            position += BACKFILL_POSITIONS
+        return {"ordering_key": self.name, "position": position, "dead_blocks": self.blocks, "key_changed": True}
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where an effect waits."""
+
+    queue: str = ""
+    """The stored queue, or "" for the default queue of any service."""
+
+    rank: int = 0
+    """The stored form of its priority."""
+
+    key: OrderingKey | None = None
+    position: int = 0
+    """Its order among the effects of its key."""
+
+    def fields(self) -> dict[str, Any]:
+        """Return the stored fields."""
+        key_fields = self.key.fields(self.position, self.rank) if self.key else {}
+        return {"queue": self.queue or None, "rank": self.rank, **key_fields}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Flow:
+    """The options in docs/how-to/flow-control.md. Raises InvalidInputError if one is invalid."""
+
+    queue: str = ""
+    priority: int = 0
+    concurrency: int | None = None
+    rate_limit: str | float | None = None
+    per_tenant: bool = False
+    ordering_key: Callable[..., object] | None = None
+    on_dead_letter: str = "block"
+    limit: Limit | None = None
+    batch: Batch | None = None
+
+    def __post_init__(self) -> None:
+        own = Quota("", rate_limit=self.rate_limit, concurrency=self.concurrency, per_tenant=self.per_tenant)
+        if not isinstance(self.limit, Limit | None):
+            raise InvalidInputError(f'limit: {self.limit!r:.80} is not a Limit, such as Limit("api", rate_limit="5/s")')
+        if self.limit and (own.limits or own.per_tenant):
+            raise InvalidInputError(
+                "limit: cannot be combined with rate_limit, concurrency or per_tenant; pass those to the Limit"
+            )
+        if not isinstance(self.batch, Batch | None):
+            raise InvalidInputError(f'batch: {self.batch!r:.80} is not a Batch, such as Batch(size=500, wait="2s")')
+        if self.batch and self.ordering_key is not None:
+            raise InvalidInputError(_BATCH_HAS_NO_ORDER)
+        if not is_queue_name(self.queue):
+            raise InvalidInputError(f'queue: {self.queue!r:.80} is not a queue name; use for example "reports"')
+        require_between("priority", self.priority, -MAX_PRIORITY, MAX_PRIORITY)
+        if self.per_tenant and not own.limits:
+            raise InvalidInputError("per_tenant: must be used with concurrency or rate_limit")
+        if self.on_dead_letter not in ("block", "continue"):
+            raise InvalidInputError(f'on_dead_letter: {self.on_dead_letter!r:.80} must be "block" or "continue"')
+        if (function := self.ordering_key) is not None:
+            _require_function(function)
+
+    @property
+    def limited(self) -> bool:
+        """Whether a start needs a permit."""
+        return bool(self.concurrency or self.rate_limit or self.limit)
+
+    def quota(self, bot_id: str) -> Quota:
+        """Return the limit that the code gives to a bot or task. It may limit nothing."""
+        if self.limit:
+            return self.limit.quota
+        return _own_quota(bot_id, rate_limit=self.rate_limit, concurrency=self.concurrency, per_tenant=self.per_tenant)
+
+    def stored_queue(self, queue: str, bot_id: str) -> str:
+        """Return the stored queue of an effect that runs in a broker queue."""
+        return limited_queue(queue, bot_id) if self.limited or self.batch else queue
+
+    def key(self, scope: str, value: object) -> OrderingKey | None:
+        """Convert an application's key. None and "" mean no order. Raises InvalidInputError for another type."""
+        text = as_id(value)
+        if not isinstance(text, str | None):
+            raise InvalidInputError(f"an ordering key must be a string, int, UUID or ObjectId, not {value!r:.80}")
+        if not text:
+            return None
+        if self.batch:
+            raise InvalidInputError(_BATCH_HAS_NO_ORDER)
+        storable = text if len(text) <= _MAX_KEY_CHARS and text.isprintable() else fitting_id(text)
+        return OrderingKey(join_key(scope, storable), self.on_dead_letter == "block")
+
+
+_own_quota = lru_cache(maxsize=10_000)(Quota)
+
+
+def _require_function(value: object) -> None:
+    if not callable(value):
+        raise InvalidInputError(
+            f"ordering_key: {value!r:.80} is not a function; use for example `lambda event: event.data['order_id']` "
+            "for a bot, or `lambda order_id: order_id` for a task"
+        )
+    require_synchronous(value, "ordering_key", InvalidInputError)
+
+
+NO_FLOW = Flow()
+DEFAULT_RETRIES = RetryPolicy()

@@ -1,0 +1,396 @@
+"""The outcomes of a run, and the state transition that each one causes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
+
+from outbox_core.common.limits import MAX_ERROR_CHARS, MAX_ERROR_CLASS_CHARS
+from outbox_core.common.redaction import redact_text
+from outbox_core.engine.model import states
+from outbox_core.engine.model.flow import DEFAULT_RETRIES
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.engine.model.effect import Effect, NewTask
+    from outbox_core.engine.model.flow import Placement, RetryPolicy
+    from outbox_core.engine.model.states import Edge
+    from outbox_core.engine.workflows.paths import PathChange
+    from outbox_core.engine.workflows.steps import FailedSteps, Wait
+
+DELIVERED = "delivered"
+PROMOTED = "promoted"
+ENQUEUED = "enqueued"
+
+PASSED_OVER = "Unknown"
+"""The error class of work that a worker has postponed, because it lacks the code."""
+
+THIS_WORKER = "this worker"
+"""Begins the error of such work. An application's exception can have the same class."""
+
+LONGEST_PASS_OVER = timedelta(minutes=10)
+
+DISCARDED = "discarded"
+CANCELLED = "cancelled"
+REMATCHED = "rematched"
+RAISED = "raised"
+"""The outcome of a task that raised an exception which it lists in `throws`."""
+
+
+class DropReason(StrEnum):
+    """Why an effect is done although its bot did not run."""
+
+    SUBSCRIPTION_NOT_FOUND = "subscription_not_found"
+    SUBSCRIPTION_DISABLED = "subscription_disabled"
+    SUBSCRIPTION_EDITED = "subscription_no_longer_matches"
+    LABEL_SPENT = "label_spent_by_another"
+    CARD_GONE = "card_gone"
+    REVOKED = "revoked"
+    EXPIRED = "expired"
+    IGNORED = "ignored"
+    REPLACED = "replaced"
+
+
+CANCELLED_OUTCOMES = (CANCELLED, DISCARDED, DropReason.REVOKED.value, DropReason.EXPIRED.value)
+UNSUCCESSFUL_OUTCOMES = (*CANCELLED_OUTCOMES, DropReason.IGNORED.value, RAISED)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunRecord:
+    """The record of a launch, one per effect. `error` is None on success; `result` is JSON."""
+
+    bot_id: str
+    args: Mapping[str, Any]
+    started_at: datetime
+    finished_at: datetime
+    result: Any = None
+    error: str | None = None
+
+
+@dataclass(frozen=True)
+class Delivered:
+    """The effect succeeded. `run` is None if there was no run or an earlier claim already recorded it.
+
+    Here and in other outcomes, `result` is what a task stored through the result backend "outbox".
+    """
+
+    run: RunRecord | None = None
+    outcome: str = DELIVERED
+    result: str = ""
+    message: str = ""
+    """Replaces a task's stored message, unless it is empty."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dropped:
+    """The effect is no longer required. `replaced_by` are the tasks of a canvas, whose last will take over its id."""
+
+    reason: DropReason
+    result: str = ""
+    replaced_by: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """The attempt failed. The effect is retried while attempts remain, or dead-lettered at once if `definitive`.
+
+    `error_class` groups dead letters: the exception's class name, or a name for the problem. An `expected` failure
+    is a task's answer, so the task is done. For a task, `error_at` is the place in its code, and `log` its last lines.
+    `error_step` is the label of the step that raised the exception.
+    """
+
+    error: str
+    definitive: bool = False
+    run: RunRecord | None = None
+    error_class: str = ""
+    traceback: str = ""
+    result: str = ""
+    expected: bool = False
+    error_at: str = ""
+    log: str = ""
+    error_step: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Postponed:
+    """The bot asked for a retry after `delay`, or its transaction conflicted. Uses no attempt.
+
+    A task's run sets the `deadline` of its postponements, and reports the failure itself once that has passed.
+    """
+
+    delay: timedelta
+    error: str
+    deadline: datetime | None = None
+    run: RunRecord | None = None
+    """The delivery whose response has asked for the delay."""
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """The effect names another tenant."""
+
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class Crashed:
+    """The process that ran the effect ended. Uses an attempt, and the effect keeps its place in its queue."""
+
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class Hung:
+    """Expired claims used up all attempts. The effect is dead-lettered without running."""
+
+
+@dataclass(frozen=True, slots=True)
+class PassedOver:
+    """This worker does not know the effect's kind, mode or bot. `error` begins with THIS_WORKER."""
+
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class Paused:
+    """The effect's subscription or bot is paused."""
+
+    run: RunRecord | None = None
+    """The delivery whose response has caused the pause."""
+
+
+@dataclass(frozen=True, slots=True)
+class Retried:
+    """A task asked to run again as `task`, because of `cause`. Uses no attempt."""
+
+    task: NewTask
+    cause: Failed
+
+
+@dataclass(frozen=True, slots=True)
+class Suspended:
+    """A task sleeps, or waits for a signal or a call. Uses no attempt."""
+
+    wait: Wait
+    result: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Rerouted:
+    """The effect was stored without its bot's queue, limit or ordering key. Uses no attempt."""
+
+    placement: Placement
+
+
+Outcome = (
+    Rerouted
+    | Delivered
+    | Dropped
+    | Failed
+    | Crashed
+    | Retried
+    | Postponed
+    | Refused
+    | Hung
+    | PassedOver
+    | Paused
+    | Suspended
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TransitionValues:
+    """The parameters of a transition. `by`, `why` and `operation` come from an operator's request."""
+
+    claim_id: str = ""
+    worker: str = ""
+    duration: timedelta = timedelta(0)
+    outcome: str = ""
+    error: str = ""
+    error_class: str = ""
+    error_at: str = ""
+    error_step: str = ""
+    traceback: str = ""
+    log: str = ""
+    result: str = ""
+    message: str = ""
+    by: str = ""
+    why: str = ""
+    operation: str = ""
+    from_start: bool = False
+    accept_changes: bool = False
+    stopped_workers: tuple[str, ...] = ()
+    failed_steps: FailedSteps | None = None
+    path: PathChange | None = None
+    replaced_by: tuple[str, ...] = ()
+    wait: Wait | None = None
+    retry: NewTask | None = None
+    placement: Placement | None = None
+    calls_ordinary: bool = False
+    interrupted: bool = False
+    unstarted: bool = False
+    batch_limit: int = 0
+    keep: timedelta | None = None
+    is_refusal: bool = False
+
+
+class RunPeriod(NamedTuple):
+    """When a task's function began, in server time, and how long it took. The claim may be much earlier."""
+
+    started_at: datetime
+    milliseconds: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settlement:
+    """The edge and values to write for one outcome. Those that differ only in `ran` are written together."""
+
+    edge: Edge
+    outcome: str = ""
+    error: str = ""
+    error_class: str = ""
+    error_at: str = ""
+    error_step: str = ""
+    traceback: str = ""
+    log: str = ""
+    result: str = ""
+    message: str = ""
+    ran: RunPeriod | None = None
+    delay: timedelta = timedelta(0)
+    run: RunRecord | None = None
+    failed_steps: FailedSteps | None = None
+    path: PathChange | None = None
+    replaced_by: tuple[str, ...] = ()
+    wait: Wait | None = None
+    retry: NewTask | None = None
+    placement: Placement | None = None
+    calls_ordinary: bool = False
+    interrupted: bool = False
+    batch_limit: int = 0
+    keep: timedelta | None = None
+
+    def transition_values(self) -> TransitionValues:
+        """Return the values to write to the effect."""
+        return TransitionValues(
+            duration=self.delay,
+            outcome=self.outcome,
+            error=self.error,
+            error_class=self.error_class,
+            error_at=self.error_at,
+            error_step=self.error_step,
+            traceback=self.traceback,
+            log=self.log,
+            result=self.result,
+            message=self.message,
+            failed_steps=self.failed_steps,
+            path=self.path,
+            replaced_by=self.replaced_by,
+            wait=self.wait,
+            retry=self.retry,
+            placement=self.placement,
+            calls_ordinary=self.calls_ordinary,
+            interrupted=self.interrupted,
+            batch_limit=self.batch_limit,
+            keep=self.keep,
+            is_refusal=self.edge is states.RETRY_LATER and self.run is not None,
+        )
+
+
+def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
+    effect: Effect,
+    outcome: Outcome,
+    now: datetime,
+    limits: Limits,
+    jitter: float,
+    retries: RetryPolicy = DEFAULT_RETRIES,
+) -> Settlement:
+    """Decide which edge an outcome takes.
+
+    `now` is the worker's estimate of server time. `jitter` scales the backoff, from 0.8 to 1.2.
+    """
+    match outcome:
+        case Delivered(run, name, result, message):
+            return Settlement(edge=states.DONE, outcome=name, run=run, result=result, message=message)
+        case Crashed(error):
+            earlier = min(effect.due_at - now, timedelta(0))
+            return Settlement(edge=states.RETRY, error=bounded(error), error_class=states.CRASHED, delay=earlier)
+        case Dropped(reason, result, replaced_by):
+            return Settlement(edge=states.DROP, outcome=reason.value, result=result, replaced_by=replaced_by)
+        case Refused(error):
+            return Settlement(edge=states.REFUSE, error=bounded(error), error_class="CrossTenant")
+        case Hung():
+            error = f"claimed {effect.claims} times without finishing; no attempts remain"
+            return Settlement(edge=states.DEAD_LETTER_HUNG, error=error, error_class="NeverCameBack")
+        case Paused(run):
+            return Settlement(edge=states.PAUSE, run=run)
+        case Suspended(wait, result):
+            return Settlement(edge=states.SUSPEND, wait=wait, delay=wait.until - now, result=result)
+        case Rerouted(placement):
+            return Settlement(edge=states.BLOCK if placement.key else states.REROUTE, placement=placement)
+        case PassedOver(error):
+            delay = _pass_over_delay(effect, now)
+            return Settlement(edge=states.PASS_OVER, error=bounded(error), error_class=PASSED_OVER, delay=delay)
+        case Postponed():
+            return replace(_postpone(effect, outcome, now, limits), run=outcome.run)
+        case Retried(task, cause):
+            failure = settlement(effect, replace(cause, expected=False), now, limits, jitter)
+            return replace(failure, edge=states.RETRY_TASK, delay=task.delay(now), retry=task)
+        case Failed(error, definitive, run, error_class, traceback, result, expected, error_at, log, error_step):
+            failure = Settlement(
+                edge=states.FAIL,
+                error=bounded(error),
+                error_class=bounded_error_class(error_class),
+                error_at=error_at,
+                error_step=error_step,
+                traceback=traceback,
+                log=log,
+                result=result,
+                run=run,
+            )
+            if expected:
+                return replace(failure, edge=states.DROP, outcome=RAISED)
+            if definitive or effect.attempts + 1 >= retries.attempts(limits):
+                return failure
+            delay = retries.delay(effect.attempts, limits) * jitter
+            return replace(failure, edge=states.RETRY, delay=delay)
+        case _:
+            assert_never(outcome)
+
+
+def _postpone(effect: Effect, outcome: Postponed, now: datetime, limits: Limits) -> Settlement:
+    deadline = outcome.deadline or (effect.waiting_since or now) + limits.retry_later_max
+    if now >= deadline and outcome.deadline is None:
+        return Settlement(
+            edge=states.FAIL, error=bounded(overdue_text(limits, outcome.error)), error_class="RetryLater"
+        )
+    delay = max(timedelta(0), min(outcome.delay, deadline - now))
+    return Settlement(edge=states.RETRY_LATER, error=bounded(outcome.error), error_class="RetryLater", delay=delay)
+
+
+def overdue_text(limits: Limits, reason: str) -> str:
+    """Return the error of an effect that has been postponed for too long."""
+    return f"asked to be retried later for more than {limits.retry_later_max}: {reason}"
+
+
+def _pass_over_delay(effect: Effect, now: datetime) -> timedelta:
+    """Return the effect's age, clamped between 15 seconds and 10 minutes."""
+    return max(timedelta(seconds=15), min(now - effect.created_at, LONGEST_PASS_OVER))
+
+
+def bounded(text: str) -> str:
+    """Redact and truncate an error message for storage.
+
+    Lone surrogates, which file names can contain, are escaped: an unwritable outcome would block its whole batch.
+    """
+    text = redact_text(text.encode("utf-8", "backslashreplace").decode("utf-8"))
+    return text if len(text) <= MAX_ERROR_CHARS else text[: MAX_ERROR_CHARS - 1] + "…"
+
+
+def bounded_error_class(text: str) -> str:
+    """Return an error class as one truncated, storable line."""
+    return " ".join(bounded(text).split())[:MAX_ERROR_CLASS_CHARS]

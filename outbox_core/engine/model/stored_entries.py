@@ -1,0 +1,199 @@
+"""Typed readers of the entries inside a stored effect: its history, steps and signals.
+
+Like `StoredEffect`, they read a missing or damaged field as "", 0, False or None.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+_MAX_RUN_MS = 10**12
+
+
+class RunTimes(NamedTuple):
+    """When a task's function started, and how long it ran."""
+
+    started_at: datetime
+    duration: timedelta
+
+
+def read_run_times(document: Mapping[str, Any]) -> RunTimes | None:
+    """Read the times in an effect or an entry of its history, unless they are left over from an earlier claim."""
+    claimed_at = stored_time(document, "claimed_at")
+    match document.get("ran"):
+        case [datetime() as started_at, int(milliseconds)] if claimed_at and started_at >= claimed_at:
+            return RunTimes(started_at, timedelta(milliseconds=min(milliseconds, _MAX_RUN_MS)))
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryEntry:
+    """A failure, a suspension or an operator's action."""
+
+    document: Mapping[str, Any]
+
+    @property
+    def edge(self) -> str:
+        """The name of the change of state, from `engine/model/states.py`."""
+        return stored_text(self.document, "edge")
+
+    @property
+    def at(self) -> datetime | None:
+        """When the state changed."""
+        return stored_time(self.document, "at")
+
+    @property
+    def claim_id(self) -> str:
+        """The claim that ended."""
+        return stored_text(self.document, "claim_id")
+
+    @property
+    def claimed_by(self) -> str:
+        """The id of that claim's worker."""
+        return stored_text(self.document, "claimed_by")
+
+    @property
+    def claimed_at(self) -> datetime | None:
+        """When that claim began."""
+        return stored_time(self.document, "claimed_at")
+
+    @property
+    def run_times(self) -> RunTimes | None:
+        """When the function ran in that claim."""
+        return read_run_times(self.document)
+
+    @property
+    def error(self) -> str:
+        """The failure's message."""
+        return stored_text(self.document, "error")
+
+    @property
+    def error_class(self) -> str:
+        """The name of the failure's class."""
+        return stored_text(self.document, "error_class")
+
+    @property
+    def by(self) -> str:
+        """The operator's name."""
+        return stored_text(self.document, "by")
+
+    @property
+    def why(self) -> str:
+        """The operator's reason."""
+        return stored_text(self.document, "why")
+
+    @property
+    def accepts_changes(self) -> bool:
+        """Whether the operator has dropped the task's open wait."""
+        return bool(self.document.get("accept_changes"))
+
+    @property
+    def operation(self) -> str:
+        """The id of the operator's command."""
+        return stored_text(self.document, "operation")
+
+
+@dataclass(frozen=True, slots=True)
+class StepEntry:
+    """A step of a task. A worker reads it strictly instead, as a `StoredStep`."""
+
+    document: Mapping[str, Any]
+
+    @property
+    def kind(self) -> str:
+        """A value of `StepKind`."""
+        return stored_text(self.document, "kind")
+
+    @property
+    def name(self) -> str:
+        """The name that the task gave it."""
+        return stored_text(self.document, "name")
+
+    @property
+    def number(self) -> int:
+        """Distinguishes the steps that have the same name."""
+        return stored_count(self.document, "number")
+
+    @property
+    def began(self) -> datetime | None:
+        """When it started."""
+        return stored_time(self.document, "began")
+
+    @property
+    def at(self) -> datetime | None:
+        """When it was last stored."""
+        return stored_time(self.document, "at")
+
+    @property
+    def until(self) -> datetime | None:
+        """The end of a sleep, or the timeout of a wait."""
+        return stored_time(self.document, "until")
+
+    @property
+    def value(self) -> str:
+        """What it returned, encoded as the only argument of a call."""
+        return stored_text(self.document, "value")
+
+    @property
+    def has_error(self) -> bool:
+        """Whether it has failed."""
+        return "error" in self.document
+
+    @property
+    def error(self) -> str:
+        """Its exception, as JSON."""
+        return stored_text(self.document, "error")
+
+    @property
+    def caught(self) -> bool:
+        """Whether the task caught that exception and continued."""
+        return self.document.get("caught") is True
+
+    @property
+    def signal_position(self) -> str | None:
+        """The key in `StoredEffect.signals` of the signal that ended a wait."""
+        return str(self.document["signal"]) if "signal" in self.document else None
+
+    @property
+    def has_result(self) -> bool:
+        """Whether it has ended with a value, an error or a signal."""
+        return bool(self.document.keys() & {"value", "error", "signal"})
+
+    @property
+    def children(self) -> list[str]:
+        """The ids of the tasks that `step.call` has started. They are removed when the call succeeds."""
+        return stored_ids(self.document.get("children"))
+
+    @property
+    def chord_id(self) -> str:
+        """The chord of those tasks. Release 0.5.0 removes it when the call succeeds, and earlier ones store none."""
+        return stored_text(self.document, "chord_id")
+
+
+@dataclass(frozen=True, slots=True)
+class SignalEntry:
+    """A signal that was sent to a task."""
+
+    document: Mapping[str, Any]
+
+    @property
+    def signal_id(self) -> str:
+        """The id by which a repeated signal is recognized."""
+        return stored_text(self.document, "signal_id")
+
+    @property
+    def name(self) -> str:
+        """The name for which the task waits."""
+        return stored_text(self.document, "name")
+
+    @property
+    def value(self) -> str:
+        """The value that was sent, as JSON."""
+        return stored_text(self.document, "value")

@@ -1,0 +1,207 @@
+"""What workers record about themselves, for operators and for dividing new work. No claim depends on it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Set as AbstractSet
+
+    from outbox_core.engine.limits.quotas import Quota
+
+CODE_FIELDS = (
+    "tasks",
+    "limits",
+    "batches",
+    "schedules",
+    "declared",
+    "unique",
+    "bots",
+    "keyed",
+    "parameters",
+    "retentions",
+)
+"""The fields of a report that grow with the application. They are written only when they change."""
+
+RECORD_INTERVAL = timedelta(seconds=10)
+SILENT_AFTER = 3 * RECORD_INTERVAL
+PEER_FOR = 1.5 * RECORD_INTERVAL
+"""How long other workers leave new work to a worker after its last report."""
+
+GONE_AFTER = timedelta(minutes=1)
+"""A schedule or subscription from the code ends once no worker has reported it for this long."""
+
+WORKER_TTL = timedelta(days=1)
+
+
+class Service(NamedTuple):
+    """A Celery app with its own name, default queue or broker. A field is "" if it is not known."""
+
+    name: str = ""
+    default_queue: str = ""
+    app: str = ""
+    """A digest of the name and `task_default_queue`."""
+    broker: str = ""
+    """A digest of the broker's address and database. Workers of release 0.5.0 do not report it."""
+
+    def is_same_as(self, other: Service) -> bool:
+        """Return whether both are known to be one service."""
+        return bool(self.broker) and (self.app, self.broker) == (other.app, other.broker)
+
+    def differs_from(self, other: Service) -> bool:
+        """Return whether both are known to be separate services."""
+        pairs = ((self.app, other.app), (self.broker, other.broker))
+        return any(first and second and first != second for first, second in pairs)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerReport:
+    """A worker's description of itself. `name` is Celery's node name, and `worker_id` is stored with its claims.
+
+    `queues` are those that it consumes now. `tasks` are the stored names of its durable tasks. `running` also counts
+    the `ordinary` tasks. `topics` are the kinds of new work that it can watch for, and it is `full` if it has had no
+    free process for a while. If it is `periodic`, `schedules` are the versions of its `app`'s entries.
+    `limits` are those that its code gives to tasks and bots. `declared` are the versions of its tasks' subscriptions,
+    or None in a release that has none.
+    """
+
+    worker_id: str
+    name: str
+    queues: Sequence[str]
+    default_queue: str
+    tasks: Sequence[str]
+    pool: str
+    concurrency: int
+    running: int
+    stopped: bool = False
+    topics: Sequence[str] = ()
+    full: bool = False
+    ordinary: int = 0
+    app: str = ""
+    periodic: bool = False
+    schedules: Sequence[str] = ()
+    limits: Mapping[str, Quota] = field(default_factory=dict)
+    batches: Mapping[str, tuple[int, float]] = field(default_factory=dict)
+    """The size of each task's or bot's batches, and the seconds for which one waits."""
+    declared: Sequence[str] | None = ()
+    app_name: str = ""
+    """The name of its Celery app."""
+    broker: str = ""
+    """A digest of its broker's address and database."""
+    unique: Sequence[str] = ()
+    """Its tasks that merge their calls."""
+    keyed: Sequence[str] = ()
+    """Its tasks whose calls by name it gives their keys. Release 0.5.0 has none."""
+    parameters: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """The names of its tasks' positional parameters."""
+    retentions: Mapping[str, timedelta] = field(default_factory=dict)
+    """How long it keeps each task's finished calls. Release 0.5.0 reports none."""
+    bots: Sequence[str] = ()
+    """The ids of its bots."""
+    url_database: str = ""
+    """The database in its MongoDB URL, or else the one in use. It is "" if OUTBOX_MONGO_DB is set."""
+    backends: Sequence[str] | None = ()
+    """The digests of its result backends other than "outbox", or None in release 0.5.0."""
+    with_lasting_results: Sequence[str] = ()
+    """Some of its tasks whose results in those backends expire later than their calls."""
+    postgres: str | None = ""
+    """Its `Settings.postgres_location`, or None in release 0.5.0."""
+
+    @property
+    def service(self) -> Service:
+        """The service that the worker belongs to."""
+        return Service(self.app_name, self.default_queue, self.app, self.broker)
+
+    @property
+    def is_0_5_0_or_older(self) -> bool:
+        """Whether the worker runs release 0.5.0 or an earlier one."""
+        return self.backends is None
+
+    def consumes(self, queue: str) -> bool:
+        """Return whether the worker takes a queue's tasks. "" is the default queue."""
+        return (queue or self.default_queue) in self.queues
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Worker(WorkerReport):
+    """A worker's last report. It is `alive` unless it has `stopped`, or has been silent for SILENT_AFTER."""
+
+    started_at: datetime
+    seen_at: datetime
+    alive: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """The part of a live worker's report by which workers divide new work."""
+
+    worker_id: str
+    topics: frozenset[str]
+    full: bool
+    concurrency: int = 1
+
+
+class WorkerStore(Protocol):
+    """Every call may raise TransientError."""
+
+    def record(self, report: WorkerReport) -> None:
+        """Store a report with the server time, for WORKER_TTL."""
+
+    def all(self, without: Collection[str] = ()) -> Sequence[Worker]:
+        """Return the readable records by name, and those of one name oldest first. Fields in `without` are not read."""
+
+    def recent(self) -> Sequence[Worker]:
+        """Like `all`, with only `tasks` and `keyed` of CODE_FIELDS. It is cached briefly, and empty without access."""
+
+    def default_queues(self) -> frozenset[str]:
+        """Return the default queues that workers have reported or, without reports, those of the newest calls."""
+
+    def may_stage(self) -> bool:
+        """Return whether work may be staged, because no worker of release 0.4.0 or earlier is alive.
+
+        The answer is kept for a few seconds. Never raises.
+        """
+
+
+def current_workers(workers: Sequence[Worker]) -> list[Worker]:
+    """Leave out each worker that is gone, if another has since taken its name."""
+    latest = {worker.name: worker for worker in workers}
+    return [worker for worker in workers if worker.alive or latest[worker.name] is worker]
+
+
+def default_queue(workers: Sequence[Worker]) -> str:
+    """Return the default queue of the worker that reported last."""
+    return max(workers, key=lambda worker: worker.seen_at).default_queue if workers else "celery"
+
+
+def only_default_queue(store: WorkerStore) -> str:
+    """Return the queue that the API, JSON and metrics call "". There is none if services have different ones."""
+    first, *others = store.default_queues() or ["celery"]
+    return "" if others else first
+
+
+def service_has_task(workers: Sequence[Worker], queue: str, name: str) -> bool:
+    """Return whether the workers with this default queue have a task. If none consumes it now, the last one decides."""
+    own = [worker for worker in workers if worker.default_queue == queue]
+    consumers = [worker for worker in own if worker.alive and worker.consumes(queue)]
+    newest = sorted(own, key=lambda worker: worker.started_at)[-1:]
+    return any(name in worker.tasks for worker in consumers or newest)
+
+
+def belongs_to_sender(store: WorkerStore, name: str, senders_queue: str, own_queue: str) -> bool:
+    """Return whether a call's sender has another default queue than this process, and its workers have the task."""
+    return senders_queue not in {"", own_queue} and service_has_task(store.recent(), senders_queue, name)
+
+
+def queue_of_service_with(workers: Sequence[Worker], names: AbstractSet[str]) -> str:
+    """Return the default queue of a worker that has any of these tasks, or "". A live worker is preferred."""
+    having = [worker for worker in workers if not names.isdisjoint(worker.tasks)]
+    return max(having, key=lambda worker: worker.alive).default_queue if having else ""
+
+
+def node_name(workers: Sequence[Worker], worker_id: str) -> str:
+    """Return Celery's name for the worker that made a claim, or its id if it is not listed."""
+    return next((worker.name for worker in workers if worker.worker_id == worker_id), worker_id)

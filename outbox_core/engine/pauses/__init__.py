@@ -1,0 +1,1 @@
+"""Pauses, as workers obey them: their model, stored form and queries."""

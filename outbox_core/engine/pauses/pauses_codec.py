@@ -1,0 +1,102 @@
+"""The stored form of pauses."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import split_key
+from outbox_core.engine.pauses.scopes import NOT_RECORDED, LiftedPause, Pause, PauseKind, Scope
+from outbox_core.errors import InvalidInputError
+from outbox_core.stores.codec.base import StoredDocument, Text
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+
+PAUSES = "pauses"
+
+IS_OVER = {"$and": [{"$eq": [{"$type": "$until"}, "date"]}, {"$lte": ["$until", "$$NOW"]}]}
+"""The expression for whether a pause's duration has passed."""
+
+TENANT_MARKED = ("tenant_slots", "trigger_cursors")
+"""The collections in which a paused tenant's document is marked."""
+
+SUBSCRIPTION_KINDS = (PauseKind.SUBSCRIPTION, PauseKind.BOT)
+"""The kinds of pause that are marked on subscriptions."""
+
+
+class PauseDocument(StoredDocument):
+    """A pause. A lifted one is kept with `lifted_at`, because in-flight effects may still be paused.
+
+    `over` is not stored: the store computes it when it reads lifted pauses.
+    """
+
+    kind: Text
+    tenant_id: Text = ""
+    name: Text = ""
+    at: datetime
+    by: Text = ""
+    why: Text = ""
+    until: datetime | None = None
+    lifted_at: datetime | None = None
+    over: bool = False
+
+
+def active_pauses(documents: Iterable[Mapping[str, Any]], consumers: Iterable[Mapping[str, Any]]) -> list[Pause]:
+    """Return the pauses in key order, given the active pause documents and the paused consumers.
+
+    A consumer's own document says whether it is paused. Its pause document only adds who paused it and why.
+    """
+    recorded = dict(_decoded(documents))
+    pauses = [
+        Pause(scope=scope, at=stored.at, by=stored.by, why=stored.why, until=stored.until)
+        for scope, stored in recorded.items()
+        if scope.kind is not PauseKind.CONSUMER
+    ]
+    for consumer in consumers:
+        try:
+            scope = Scope(PauseKind.CONSUMER, consumer.get("tenant_id", ""), consumer.get("consumer_id", ""))
+        except InvalidInputError:
+            continue
+        stored = recorded.get(scope)
+        by = stored.by if stored else NOT_RECORDED
+        why = stored.why if stored else NOT_RECORDED
+        pauses.append(Pause(scope=scope, at=consumer["paused_at"], by=by, why=why))
+    return sorted(pauses, key=lambda pause: pause.scope.key)
+
+
+def lifted_pauses(documents: Iterable[Mapping[str, Any]]) -> list[LiftedPause]:
+    """Decode the lifted pauses among these documents."""
+    return [
+        LiftedPause(scope=scope, at=stored.lifted_at, over=stored.over)
+        for scope, stored in _decoded(documents)
+        if stored.lifted_at is not None
+    ]
+
+
+def _decoded(documents: Iterable[Mapping[str, Any]]) -> Iterator[tuple[Scope, PauseDocument]]:
+    """Skip malformed documents."""
+    for document in documents:
+        try:
+            stored = PauseDocument.model_validate(document)
+            scope = Scope(PauseKind(stored.kind), stored.tenant_id, stored.name)
+        except (ValueError, InvalidInputError):
+            continue
+        yield scope, stored
+
+
+def scopes_of(documents: Iterable[Mapping[str, Any]]) -> list[Scope]:
+    """Read scopes from the keys only, so that a malformed pause still applies. Skip keys of an unknown format."""
+    scopes = []
+    for document in documents:
+        with suppress(ValueError, InvalidInputError):
+            kind, tenant_id, name = split_key(str(document["_id"]))
+            scopes.append(Scope(PauseKind(kind), tenant_id, name))
+    return scopes
+
+
+def scopes_for_tenant(scopes: Iterable[Scope], tenant_id: str) -> frozenset[Scope]:
+    """Return the scopes of a tenant, its subscriptions and its bots, and of bots for all tenants."""
+    return frozenset(scope for scope in scopes if scope.kind is not PauseKind.CONSUMER and scope.applies_to(tenant_id))

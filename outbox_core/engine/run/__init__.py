@@ -1,0 +1,1 @@
+"""Turn a claim into jobs, and run each through its kind."""

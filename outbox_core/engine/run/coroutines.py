@@ -1,0 +1,177 @@
+"""Run a task's coroutine on the process's event loop, while the task's thread serves its ORM calls."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import time
+from concurrent.futures import Executor, Future, wait
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from queue import Queue
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from outbox_core.common.django_schemas import in_callers_schema
+from outbox_core.common.django_threads import sharing_connections, task_connections
+from outbox_core.common.frames import free_locals
+from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.engine.run.branches import Branches
+from outbox_core.engine.run.cancellation import Cancellation, current_cancellation
+from outbox_core.engine.run.event_loop import LOOP_THREAD, loop_threads, task_loop
+from outbox_core.errors import BotOverstayedError, InvalidInputError, RunCancelledError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from datetime import timedelta
+
+    from outbox_core.common.system import SoftLimit
+
+_T = TypeVar("_T")
+_P = ParamSpec("_P")
+
+time_limits: ContextVar[tuple[timedelta | None, SoftLimit | None]] = ContextVar("outbox_limits", default=(None, None))
+"""The hard and soft limits that `run_coroutine` enforces."""
+
+current_body: ContextVar[object] = ContextVar("outbox_body", default=None)
+"""The thread or the asyncio task that runs the function of the current task or bot."""
+
+_THREAD_CHECK_S = 0.5
+_log = logging.getLogger("outbox.run")
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
+    """Run a coroutine in a copy of the current context, and return its result.
+
+    At a time limit, it is cancelled, and the limit's error is raised once it has ended. If the run is cancelled, so is
+    the coroutine, and RunCancelledError is raised unless it still returns.
+    """
+    if threading.current_thread().name == LOOP_THREAD:
+        coroutine.close()
+        raise InvalidInputError("an async bot or task cannot run another eagerly; await its function instead")
+    thread = _TaskThread()
+    with sharing_connections(thread):
+        return _Run(thread).run(coroutine)
+
+
+class _TaskThread(Executor):
+    """Calls functions in the thread that waits for a coroutine, until it is closed."""
+
+    def __init__(self) -> None:
+        self._calls: Queue[tuple[Future[Any], Callable[[], object]] | None] = Queue()
+        self._is_closed = False
+        self._thread = threading.current_thread()
+
+    def submit(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
+        """Queue a call. One from after the run, or from an event loop inside this thread, gets another thread."""
+        if self._is_closed or threading.current_thread() is self._thread:
+            return loop_threads.get().submit(function, *args, **kwargs)
+        future: Future[_T] = Future()
+        self._calls.put((future, in_callers_schema(partial(function, *args, **kwargs))))
+        return future
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._calls.put(None)
+
+    def serve(self) -> None:
+        while not (self._is_closed and self._calls.empty()) and (call := self._calls.get()):
+            future, function = call
+            try:
+                if future.set_running_or_notify_cancel():
+                    future.set_result(function())
+            except BaseException as error:  # noqa: BLE001 - the coroutine gets it
+                if not future.done():
+                    future.set_exception(error)
+                reraise_shutdown(error)
+
+
+class _Run:
+    def __init__(self, thread: _TaskThread) -> None:
+        self._thread = thread
+        self._hard, self._soft = time_limits.get()
+        self._deadline = time.monotonic() + self._hard.total_seconds() if self._hard else math.inf
+        self._cancellation = current_cancellation.get() or Cancellation()
+        self._branches = Branches()
+        self._interrupt = partial(task_loop().call_soon_threadsafe, self._branches.interrupt)
+        self._ended: Future[object] = Future()
+        self._limit_error: BaseException | None = None
+
+    def run(self, coroutine: Coroutine[Any, Any, object]) -> object:
+        try:
+            asyncio.run_coroutine_threadsafe(self._capture(coroutine), task_loop())
+            self._thread.serve()
+            self._await_threads()
+        except BaseException as error:
+            self._stop()
+            self._discard_error()
+            if isinstance(error, Exception) and isinstance(self._limit_error, BotOverstayedError):
+                raise self._limit_error from error
+            raise
+        if self._limit_error is not None:
+            self._discard_error()
+            raise self._limit_error
+        if self._ended.exception() is not None and self._cancellation.is_set:
+            raise RunCancelledError from self._ended.exception()
+        return self._ended.result()
+
+    def _discard_error(self) -> None:
+        """Free the variables of an interrupted coroutine. The run raises another error than the coroutine did."""
+        if not self._ended.cancelled() and (error := self._ended.exception()) is not None:
+            free_locals([error])
+
+    def _stop(self) -> None:
+        """A retry must not overlap a coroutine that ignores cancellation. The worker kills it after KILL_GRACE."""
+        while not self._ended.cancel():  # That succeeds only if the coroutine has not started.
+            with suppress(BotOverstayedError, *([self._soft[1]] if self._soft else [])):
+                self._interrupt()
+                self._thread.serve()
+                self._await_threads()
+                return
+
+    def _await_threads(self) -> None:
+        """Wait for the threads of a failed run, as `asyncio.run` does, up to its hard limit."""
+        while threads := [one for one in self._branches.awaited_threads if not one.done()]:
+            if time.monotonic() >= self._deadline + _THREAD_CHECK_S or self._cancellation.is_set:
+                self._cancellation.end_process()
+                _log.warning("a thread of this run is still running, and only the prefork pool could end it")
+                return
+            wait(threads, _THREAD_CHECK_S)
+
+    def _time_out(self, error: BaseException) -> None:
+        if self._limit_error is not None:  # The hard limit also ends the clean-up after the soft one.
+            self._branches.is_interrupted = False
+        self._limit_error = error
+        self._branches.interrupt()
+
+    def _start_timers(self) -> list[asyncio.TimerHandle]:
+        errors: dict[timedelta, BaseException] = {self._hard: BotOverstayedError(self._hard)} if self._hard else {}
+        if self._soft is not None:
+            errors[self._soft[0]] = self._soft[1]()
+        return [task_loop().call_later(limit.total_seconds(), self._time_out, error) for limit, error in errors.items()]
+
+    async def _capture(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        if not self._ended.set_running_or_notify_cancel():
+            coroutine.close()
+            return
+        current_body.set(asyncio.current_task())
+        self._branches.begin()
+        self._cancellation.interrupts.append(self._interrupt)
+        if self._cancellation.is_set:
+            self._interrupt()
+        timers = self._start_timers()
+        try:
+            with task_connections():
+                try:
+                    self._ended.set_result(await coroutine)
+                except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop
+                    self._ended.set_exception(error)
+                await self._branches.end(self._ended.exception())
+        finally:
+            for timer in timers:
+                timer.cancel()
+            current_body.set(None)  # A task and its context would otherwise keep each other, and the run's request.
+            self._cancellation.interrupts.remove(self._interrupt)
+            self._thread.close()

@@ -1,0 +1,111 @@
+"""The one event loop of a process, on which `async def` bots and tasks share clients and connections."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from outbox_core.common.django_schemas import in_callers_schema
+from outbox_core.common.django_threads import closing_connections
+from outbox_core.common.process import PerProcess
+from outbox_core.engine.run.branches import current_branches
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_T = TypeVar("_T")
+_P = ParamSpec("_P")
+
+LOOP_THREAD = "outbox-asyncio"
+
+
+class _Threads(ThreadPoolExecutor):
+    """The threads of `asyncio.to_thread`."""
+
+    def submit(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
+        """Call a function, and tell the current run about it."""
+        future = super().submit(closing_connections, in_callers_schema(partial(function, *args, **kwargs)))
+        if (branches := current_branches.get()) is not None:
+            branches.threads[future] = asyncio.current_task()
+            future.add_done_callback(branches.threads.pop)
+        return future
+
+
+def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401 - as asyncio
+    task = asyncio.Task(coroutine, loop=loop, **options)
+    if (branches := current_branches.get()) is not None:
+        branches.add(task)
+    return task
+
+
+def _hide_from_other_greenlets() -> None:
+    """Under gevent, this thread is a greenlet, but asyncio records its running loop for the real thread."""
+    greenlet = sys.modules.get("greenlet")
+    if greenlet is None or (own := greenlet.getcurrent()).parent is None:
+        return
+    saved: Any = (None, (None, None))
+
+    def swap() -> None:
+        nonlocal saved
+        loop, hooks = saved
+        running = None
+        with suppress(RuntimeError):
+            running = asyncio.get_running_loop()
+        saved = (running, sys.get_asyncgen_hooks())
+        asyncio._set_running_loop(loop)  # noqa: SLF001 - exported for event loops
+        sys.set_asyncgen_hooks(*hooks)
+
+    def on_switch(event: str, greenlets: tuple[object, object]) -> None:
+        if greenlets.count(own) == 1:
+            swap()
+        if earlier is not None:
+            earlier(event, greenlets)
+
+    swap()
+    earlier = greenlet.settrace(on_switch)
+
+
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+    """Asyncio stops its loop when any of its tasks raises one of these. That must not stop the other runs."""
+    _hide_from_other_greenlets()
+    while True:
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
+            return
+
+
+def _start_loop() -> asyncio.AbstractEventLoop:
+    loop = Context().run(asyncio.new_event_loop)  # It would keep the current run's context for ever.
+    loop.set_default_executor(loop_threads.get())
+    loop.set_task_factory(_create_task)
+    try:
+        threading.Thread(target=_run_loop, args=(loop,), name=LOOP_THREAD, daemon=True).start()
+    except RuntimeError:
+        loop.close()
+        loop_threads.swap(None)
+        raise
+    return loop
+
+
+_loop = PerProcess(_start_loop)
+loop_threads = PerProcess(lambda: _Threads(thread_name_prefix="asyncio"))
+
+
+def task_loop() -> asyncio.AbstractEventLoop:
+    """Return the process's event loop, which runs in a thread of its own."""
+    return _loop.get()
+
+
+def in_event_loop() -> bool:
+    """Return whether an event loop is running in this thread."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

@@ -1,0 +1,54 @@
+"""Apply the revocations that found no task, because its transaction had not committed.
+
+A call is marked if it is stored in an application's transaction. A worker reads the revocations of such a call when it
+claims it, unless its last poll has shown that nothing was revoked since the call was made. So a revocation must not
+return before the call can be marked as revoked, or before the workers' polls have seen the revocation.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+    from datetime import datetime
+
+    from outbox_core.common.system import Clock
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.store.protocols import EffectWriter
+
+LONGEST_TRANSACTION = timedelta(minutes=2)
+"""Twice MongoDB's default for `transactionLifetimeLimitSeconds`."""
+
+_COMMIT_CHECK_S = 0.05
+
+
+def applies(revoked_at: datetime | None, called_at: datetime | None) -> bool:
+    """Return whether a remembered revocation applies to a call. It spares a later call with the same id."""
+    return revoked_at is not None and called_at is not None and revoked_at >= called_at
+
+
+def jobs_to_check(jobs: Sequence[Job], last_revoked_at: datetime | None) -> list[Job]:
+    """Return the jobs that may have been revoked before their commit. `last_revoked_at` is None if it is not known."""
+    marked = [job for job in jobs if job.effect.call and job.effect.call.in_transaction]
+    return [job for job in marked if last_revoked_at is None or job.effect.created_at <= last_revoked_at]
+
+
+def apply_revocations(effects: EffectWriter, jobs: Sequence[Job]) -> None:
+    """Mark the jobs whose ids have been revoked since they were called."""
+    times = effects.revocation_times([job.effect.effect_id for job in jobs])
+    for job in jobs:
+        effect = job.effect
+        if effect.call and applies(times.get(effect.effect_id), effect.created_at):
+            job.effect = replace(effect, call=replace(effect.call, revoked=True))
+
+
+def await_commit_or_polls(effects: EffectWriter, clock: Clock, task_ids: Collection[str]) -> None:
+    """Wait until no open transaction is storing one of these calls, or until every worker has polled again."""
+    deadline = clock.monotonic() + PAUSE_COPY_AGE.total_seconds()
+    while effects.is_uncommitted(task_ids) and clock.monotonic() < deadline:
+        clock.sleep(_COMMIT_CHECK_S)

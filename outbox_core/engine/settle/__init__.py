@@ -1,0 +1,1 @@
+"""Keep leases, store outcomes under the fence, and recover lost claims."""

@@ -1,0 +1,154 @@
+"""Decide when the outcomes of a worker's jobs are stored."""
+
+from __future__ import annotations
+
+import math
+import threading
+from typing import TYPE_CHECKING, NamedTuple
+
+from outbox_core.engine.dispatch import timings
+from outbox_core.engine.dispatch.loop import REST_S, Loop, start_reading
+from outbox_core.engine.model.outcomes import Crashed
+from outbox_core.engine.model.states import DONE
+from outbox_core.engine.settle.writer import frees_permit
+from outbox_core.stores.mongo.locks import LOCK_WAIT_S, time_limit
+
+if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
+    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.model.job import Job, Result
+    from outbox_core.engine.model.outcomes import Settlement
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.settle.held import HeldJobs
+
+_RELAXED_INTERVALS = 4
+
+
+class _Crash(NamedTuple):
+    """A crashed job. Claims wait until its outcome is `stored`, or the monotonic clock reaches the `deadline`."""
+
+    stored: threading.Event
+    deadline: float
+
+
+class Settler:
+    """Leaves a gap between writes, so that outcomes share them. There is none if other work waits for one (E50).
+
+    A second thread writes the outcomes that are large or have failed alone, so that they delay no others (E59).
+    """
+
+    def __init__(self, held: HeldJobs, runtime: EngineRuntime, pool: Pool) -> None:
+        self._held = held
+        self._runtime = runtime
+        self._pool = pool
+        self._interval_s = runtime.limits.settle_interval.total_seconds()
+        self._written_at = -math.inf
+        self._gap_s: float | None = None
+        """The time between the previous write and the next, or None if no write has been requested."""
+        self._continue_at = math.inf
+        """When to continue with the groups that the previous write has left."""
+        self._crashes: dict[Job, _Crash] = {}
+        held.writer.time_limit = self._time_limit
+        held.writer.start_reading = start_reading
+        self.loop = Loop("storing outcomes", self.step)
+        self._singles = Loop("storing large and delayed outcomes", self.step_singles, on_demand=True)
+        self.loops = [self.loop, self._singles]
+
+    def finish(self, job: Job, result: Result) -> Settlement | None:
+        """Take the result of a running job, and return how it will be settled. Never blocks."""
+        has_crashed = isinstance(result.outcome, Crashed)
+        if has_crashed:  # Its process is free as soon as the job has finished.
+            self._crashes[job] = _Crash(threading.Event(), self._runtime.clock.monotonic() + timings.CRASH_WAIT_S)
+        settlement = self._held.finish(job, result)
+        if settlement is None:
+            self._note_stored_crashes()
+            return None
+        if has_crashed or frees_permit(self._runtime, job):
+            self._write_after(0.0)
+        elif self._holds_other_member(job):  # The chord cannot end yet, so both may share a write.
+            if self._gap_s is None:
+                self._written_at = self._runtime.clock.monotonic()
+            self.write_soon()
+        elif result.follow_ons or job.effect.ordering_key:
+            self._write_after(0.0)
+        elif settlement.edge is not DONE or self._held.outcomes.new >= self._pool.share():
+            self.write_soon()
+        else:
+            self._write_after(self._relaxed_gap_s())
+        return settlement
+
+    def _relaxed_gap_s(self) -> float:
+        """Jobs that were claimed together often end together, so the first outcome waits briefly for the others."""
+        gap_s = _RELAXED_INTERVALS * self._interval_s
+        if not self._held.unfinished or self._written_at == -math.inf:
+            return gap_s
+        return max(gap_s, self._runtime.clock.monotonic() + self._interval_s - self._written_at)
+
+    def _holds_other_member(self, job: Job) -> bool:
+        chords = _chords(job)
+        return bool(chords) and any(chords & _chords(other) for other in (*self._held.running(), *self._held.waiting()))
+
+    def write_soon(self) -> None:
+        """Store the finished jobs' outcomes at most SETTLE_INTERVAL after the previous write."""
+        self._write_after(self._interval_s)
+
+    def _write_after(self, gap_s: float) -> None:
+        current_s = self._gap_s
+        if current_s is None or gap_s < current_s:
+            self._gap_s = gap_s
+            self.loop.wake()
+
+    def step(self) -> float:
+        """Write if it is time, and return the seconds until the next step."""
+        now = self._runtime.clock.monotonic()
+        due_at = math.inf if self._gap_s is None else self._written_at + self._gap_s
+        due_at = min(due_at, self._continue_at)
+        if due_at > now:
+            return min(due_at - now, REST_S)
+        self._gap_s = None
+        self._written_at = now
+        self._continue_at = now  # After an unexpected error, the next step continues.
+        try:
+            self._held.report_unused()
+            wait_s = self._held.outcomes.write_groups()
+            self._continue_at = self._runtime.clock.monotonic() + wait_s
+        finally:
+            self._note_stored_crashes()
+            if self._held.outcomes.has_singles:
+                self._singles.wake()
+        return 0.0
+
+    def step_singles(self) -> float:
+        """Write one large or delayed outcome if it is time, and return the seconds until the next step."""
+        wait_s = self._held.outcomes.write_single()
+        self._note_stored_crashes()
+        if self._held.outcomes.new:  # They may have waited for the same keys.
+            self.write_soon()
+        return wait_s
+
+    def _time_limit(self, write_s: float) -> AbstractContextManager[None]:
+        """Limit the commands that follow a write, in case one meets a lock. They get longer while MongoDB is slow."""
+        limit_s = max(LOCK_WAIT_S, timings.AFTER_WRITE_COST * write_s)
+        return time_limit(min(limit_s, self._runtime.limits.op_timeout.total_seconds()))
+
+    def _note_stored_crashes(self) -> None:
+        for job, crash in self._crashes.copy().items():
+            if not self._held.is_unsettled(job):
+                self._crashes.pop(job, None)
+                crash.stored.set()
+
+    @property
+    def has_crashes(self) -> bool:
+        """Whether claims wait for a crash to be stored."""
+        return bool(self._crashes)
+
+    def await_crashes(self) -> None:
+        """Wait briefly for a crash to be stored, so that newer work does not take the process of the crashed task."""
+        for job, crash in self._crashes.copy().items():
+            if not crash.stored.wait(max(0.0, crash.deadline - self._runtime.clock.monotonic())):
+                self._crashes.pop(job, None)
+
+
+def _chords(job: Job) -> set[str]:
+    return {member.chord_id for member in job.effect.call.members} if job.effect.call else set()

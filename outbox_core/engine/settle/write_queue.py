@@ -1,0 +1,338 @@
+"""Group a worker's writes, and keep one that fails from delaying the others.
+
+A group that fails is split, and its parts are tried in turn with new writes. A write that fails alone waits with its
+own backoff. Those that conflict over the same keys share one, so hundreds of them cost one attempt at a time.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from outbox_core.errors import OutboxError, TooLargeForCacheError, TransientError, WriteConflictError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+
+    from outbox_core.common.system import Clock
+    from outbox_core.engine.model.work_kind import WorkKind
+
+_T = TypeVar("_T")
+_log = logging.getLogger("outbox.dispatcher")
+
+MAX_GROUP_BYTES = 2_000_000
+"""A transaction may use about 15% of MongoDB's cache, which is at least 256 MB, and needs several times its size."""
+
+_FIRST_BACKOFF_S = 0.025
+_MAX_BACKOFF_S = 2.0
+_RETRY_GAP_S = 0.05
+"""After a retry has failed, the others of its kind of work wait this long. That bounds the cost of all of them."""
+
+_PARTS_S = 0.1
+"""New writes get a turn after the parts of failed groups have taken this long."""
+
+_OUTAGE_ERRORS = 3
+"""So many errors in a row suggest an outage. Halving a group with one faulty write causes at most two in a row."""
+
+_OUTAGE_GAP_S = 0.5
+_WARNING_INTERVAL_S = 60.0
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class Write(Generic[_T]):
+    """Something that is to be stored."""
+
+    item: _T
+    work: WorkKind
+    shares: Hashable
+    """Only writes that have the same value here are grouped."""
+    max_count: int
+    """The size of the largest such group."""
+    size_bytes: int = 0
+    keys: tuple[str, ...] = ()
+    """The ordering keys and unique keys that it writes, which other transactions may hold."""
+    failures: int = 0
+    """The failed attempts that it was a part of."""
+    had_conflict: bool = False
+
+    @property
+    def is_large(self) -> bool:
+        """Whether it exceeds the bound of a group by itself."""
+        return self.size_bytes > MAX_GROUP_BYTES
+
+    @property
+    def shared_cause(self) -> Hashable:
+        """What it has in common with the writes that would meet the same conflict."""
+        return (self.work.tenant_id, self.keys) if self.keys else self
+
+
+@dataclass(eq=False, slots=True)
+class _Backoff(Generic[_T]):
+    """Writes that wait for one cause. They take turns to try, and all continue once one has succeeded."""
+
+    cause: Hashable
+    writes: deque[Write[_T]] = field(default_factory=deque)
+    delay_s: float = 0.0
+    due_at: float = -math.inf
+
+
+class WriteQueue(Generic[_T]):
+    """Keeps each write until it has succeeded. Thread-safe.
+
+    A worker calls `write_groups` and `write_single` from separate threads, so that neither a large write nor a retry
+    delays a new one. `write_all` does the work of both.
+    """
+
+    def __init__(self, activity: str, clock: Clock, store: Callable[[Sequence[_T], bool], None]) -> None:
+        """`store` writes a group, and is told whether it has had a conflict. It must be safe to repeat."""
+        self._activity = activity
+        self._clock = clock
+        self._store = store
+        self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
+        self._unwritten: dict[Write[_T], None] = {}
+        self._in_progress: set[Write[_T]] = set()
+        self._new: list[Write[_T]] = []
+        self._parts: list[list[Write[_T]]] = []
+        self._backoffs: dict[Hashable, _Backoff[_T]] = {}
+        self._retry_at: dict[WorkKind, float] = {}
+        self._errors_in_a_row = 0
+        self._outage_until = -math.inf
+        self._warned_at = -math.inf
+
+    def __len__(self) -> int:
+        return len(self._unwritten)
+
+    @property
+    def new(self) -> int:
+        """The number of writes that wait for `write_groups` to group them."""
+        return len(self._new)
+
+    @property
+    def has_singles(self) -> bool:
+        """Whether `write_single` has anything to do, now or later."""
+        return bool(self._backoffs)
+
+    def writes(self) -> list[Write[_T]]:
+        """Return all that is not stored yet, oldest first."""
+        with self._lock:
+            return list(self._unwritten)
+
+    def idle_items(self) -> list[_T]:
+        """Return what is neither stored nor being written."""
+        with self._lock:
+            return [write.item for write in self._unwritten if write not in self._in_progress]
+
+    def add(self, writes: Sequence[Write[_T]]) -> None:
+        """Queue writes. Never blocks."""
+        with self._lock:
+            self._unwritten |= dict.fromkeys(writes)
+            self._new += writes
+
+    # Writing
+
+    def write_groups(self) -> float:
+        """Try the new writes, and some parts of failed groups. Returns the seconds until more parts are due."""
+        self._group_new()
+        deadline = math.inf
+        while group := self._take_part(deadline, self._outage_until):
+            if group[0].failures:
+                deadline = min(deadline, self._clock.monotonic() + _PARTS_S)
+            self._try(group)
+        return max(0.0, self._outage_until - self._clock.monotonic()) if self._parts else math.inf
+
+    def write_single(self) -> float:
+        """Try one write that is large or has failed alone. Returns the seconds until the next is due."""
+        now = self._clock.monotonic()
+        with self._lock:
+            self._retry_at = {work: at for work, at in self._retry_at.items() if at > now}
+            due_at = {backoff: self._due_at(backoff) for backoff in self._idle_backoffs()}
+            due = [backoff for backoff, at in due_at.items() if at <= now]
+            if not due:
+                return min(due_at.values(), default=math.inf) - now
+            backoff = min(due, key=lambda one: (one.writes[0].is_large, one.due_at))
+            write = self._take_first(backoff)
+        self._try([write], backoff)
+        return 0.0
+
+    def write_all(self) -> None:
+        """Try every write without waiting for a backoff. Raises if any remains, and at once if MongoDB may be down."""
+        failure = None
+        for group, backoff in self._each_once():
+            failure = self._try(group, backoff) or failure
+            if failure is not None and _may_be_outage(failure):
+                raise failure
+        if failure is not None and self._unwritten:
+            raise failure
+
+    def _each_once(self) -> Iterator[tuple[list[Write[_T]], _Backoff[_T] | None]]:
+        tried: set[Hashable] = set()
+        while True:
+            self._group_new()
+            if group := self._take_part(math.inf, -math.inf):
+                yield group, None
+                continue
+            with self._lock:
+                untried = [backoff for backoff in self._idle_backoffs() if backoff.cause not in tried]
+                if not untried:
+                    return
+                backoff = min(untried, key=lambda one: one.due_at)
+                write = self._take_first(backoff)
+            tried.add(backoff.cause)
+            yield [write], backoff
+
+    def _try(self, group: list[Write[_T]], backoff: _Backoff[_T] | None = None) -> OutboxError | None:
+        """Write a group, and return the store's error if that fails. Any other error is raised."""
+        started_at = self._clock.monotonic()
+        try:
+            self._store([write.item for write in group], any(write.had_conflict for write in group))
+        except BaseException as error:  # A write stays queued whatever interrupts it.
+            self._note_failed(group, backoff, error, self._clock.monotonic() - started_at)
+            if not isinstance(error, OutboxError):
+                raise
+            return error
+        self._note_written(group, backoff)
+        return None
+
+    # Choosing the next write
+
+    def _group_new(self) -> None:
+        with self._lock:
+            new, self._new = self._new, []
+            by_share = defaultdict(list)
+            for write in self._unless_waiting(new):
+                if write.is_large:
+                    self._backoff(write).writes.append(write)
+                else:
+                    by_share[write.shares].append(write)
+            for writes in by_share.values():
+                self._parts += _bounded_groups(writes)
+
+    def _unless_waiting(self, writes: Iterable[Write[_T]]) -> list[Write[_T]]:
+        """Move the writes whose keys are known to be held to the backoff of those keys, and return the others."""
+        others = []
+        for write in writes:
+            if backoff := self._backoffs.get(write.shared_cause):
+                backoff.writes.append(write)
+            else:
+                others.append(write)
+        return others
+
+    def _take_part(self, deadline: float, not_before: float) -> list[Write[_T]]:
+        """Take the group that has failed least often. One that has failed is taken only between the two times."""
+        now = self._clock.monotonic()
+        with self._lock:
+            while self._parts:
+                part = min(self._parts, key=lambda one: one[0].failures)
+                if part[0].failures and not not_before <= now < deadline:
+                    break
+                self._parts.remove(part)
+                if group := self._unless_waiting(part):
+                    self._in_progress.update(group)
+                    return group
+        return []
+
+    def _idle_backoffs(self) -> list[_Backoff[_T]]:
+        return [backoff for backoff in self._backoffs.values() if backoff.writes[0] not in self._in_progress]
+
+    def _due_at(self, backoff: _Backoff[_T]) -> float:
+        return max(backoff.due_at, self._outage_until, self._retry_at.get(backoff.writes[0].work, -math.inf))
+
+    def _take_first(self, backoff: _Backoff[_T]) -> Write[_T]:
+        self._in_progress.add(backoff.writes[0])
+        return backoff.writes[0]
+
+    def _backoff(self, cause: Hashable) -> _Backoff[_T]:
+        return self._backoffs.setdefault(cause, _Backoff(cause))
+
+    # The result of an attempt
+
+    def _note_written(self, group: Collection[Write[_T]], backoff: _Backoff[_T] | None) -> None:
+        with self._lock:
+            self._errors_in_a_row = 0
+            self._outage_until = -math.inf
+            self._in_progress.difference_update(group)
+            for write in group:
+                del self._unwritten[write]
+            if backoff is not None:
+                backoff.writes.popleft()
+                self._new += self._backoffs.pop(backoff.cause).writes
+
+    def _note_failed(
+        self, group: list[Write[_T]], backoff: _Backoff[_T] | None, error: BaseException, used_s: float
+    ) -> None:
+        now = self._clock.monotonic()
+        is_conflict = isinstance(error, WriteConflictError)
+        with self._lock:
+            self._in_progress.difference_update(group)
+            for write in group:
+                write.failures += 1
+                write.had_conflict |= is_conflict
+            if _may_be_outage(error):
+                self._note_possible_outage(error)
+            if len(group) > 1:
+                self._parts += _split(group)
+                return
+            (write,) = group
+            if backoff is not None:
+                self._retry_at[write.work] = now + _RETRY_GAP_S
+                self._leave(backoff)
+            waiting = self._backoff(write.shared_cause if is_conflict else write)
+            waiting.writes.append(write)
+            earlier_s = backoff.delay_s if backoff else 0.0
+            # A slow attempt is followed by a long gap, in which the lease can be renewed.
+            waiting.delay_s = min(_MAX_BACKOFF_S, max(_FIRST_BACKOFF_S, 2 * earlier_s, waiting.delay_s, used_s))
+            waiting.due_at = now + waiting.delay_s
+        if waiting.delay_s >= _MAX_BACKOFF_S:
+            self._warn(f"{self._activity} of {write.work.bot_id} in tenant {write.work.tenant_id}", error)
+
+    def _leave(self, backoff: _Backoff[_T]) -> None:
+        backoff.writes.popleft()
+        if not backoff.writes:
+            del self._backoffs[backoff.cause]
+
+    def _note_possible_outage(self, error: BaseException) -> None:
+        self._errors_in_a_row += 1
+        if self._errors_in_a_row >= _OUTAGE_ERRORS:
+            self._outage_until = self._clock.monotonic() + _OUTAGE_GAP_S
+        self._warn(self._activity, error)
+
+    def _warn(self, what: str, error: BaseException) -> None:
+        now = self._clock.monotonic()
+        if now - self._warned_at >= _WARNING_INTERVAL_S:
+            self._warned_at = now
+            _log.warning("%s failed and will be retried: %s", what, error)
+
+
+def _may_be_outage(error: BaseException) -> bool:
+    """Return whether an error leaves it open that every other write would fail too."""
+    return isinstance(error, TransientError) and not isinstance(error, WriteConflictError | TooLargeForCacheError)
+
+
+def _bounded_groups(writes: Iterable[Write[_T]]) -> list[list[Write[_T]]]:
+    """Divide writes into groups within the bounds of bytes and count. The smallest writes come first."""
+    groups: list[list[Write[_T]]] = []
+    size_bytes = 0
+    for write in sorted(writes, key=lambda one: one.size_bytes):
+        size_bytes += write.size_bytes
+        if not groups or size_bytes > MAX_GROUP_BYTES or len(groups[-1]) >= write.max_count:
+            groups.append([])
+            size_bytes = write.size_bytes
+        groups[-1].append(write)
+    return groups
+
+
+def _split(group: Sequence[Write[_T]]) -> list[list[Write[_T]]]:
+    """Divide a group near its middle, if possible between kinds of work or keys, which tend to fail together."""
+    writes = sorted(group, key=lambda one: (one.work, one.keys))
+    places = range(1, len(writes))
+    between_work = [at for at in places if writes[at - 1].work != writes[at].work]
+    between_keys = [at for at in places if writes[at - 1].keys != writes[at].keys]
+    middle = min(between_work or between_keys or places, key=lambda at: abs(2 * at - len(writes)))
+    if writes[0].keys and not (between_work or between_keys) and middle > 1:
+        # If the keys are held, the first write finds that out for all.
+        return [writes[:1], writes[1:middle], writes[middle:]]
+    return [writes[:middle], writes[middle:]]

@@ -1,0 +1,287 @@
+"""Store the outcomes of finished jobs, in groups."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from contextlib import nullcontext, suppress
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import task_key
+from outbox_core.engine.model.effect import DueEffect
+from outbox_core.engine.model.flow import LAUNCH_KEYS
+from outbox_core.engine.model.hints import hint_due, hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
+from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.model.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
+from outbox_core.engine.model.stored_queues import broker_queue, is_separate
+from outbox_core.engine.settle.combined import CombinedCommit, Committed, StartReading
+from outbox_core.engine.settle.refusals import REFUSALS, cause_of, fail_refused
+from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
+from outbox_core.engine.workflows.chords import ChordState, ending_call, with_deferred_checks
+from outbox_core.engine.workflows.ending import (
+    follow_ons_of_revoked,
+    storing_revoked,
+)
+from outbox_core.engine.workflows.unread import log_unread
+from outbox_core.errors import ClaimLostError, InvalidInputError, OutboxError, UnstorableRowError
+from outbox_core.telemetry.context import bound
+from outbox_core.telemetry.meters import Count
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.model.effect import Claim, Enqueued, NewTask
+    from outbox_core.engine.model.job import Finished, Job
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.store.handles import EngineTenants
+    from outbox_core.engine.store.protocols import Claims, EffectWriter
+    from outbox_core.engine.workflows.resuming import Resumption
+
+_log = logging.getLogger("outbox.slice")
+
+
+class OutcomeWriter:
+    """Writes outcomes under their fences, and counts those that were `settled` and `fenced_out`.
+
+    Only the fence decides whether an outcome is too late, so a write can be retried for any length of time. A
+    worker replaces `starting`, to start follow-on tasks in its free processes, and `start_reading`, to read during a
+    write. It also replaces `time_limit`, which is given the seconds that a write took, and limits the commands that
+    follow it. Others repeat those if they fail.
+    """
+
+    def __init__(
+        self, stores: EngineTenants, runtime: EngineRuntime, effects_of: Callable[[Sequence[str]], EffectWriter] | None
+    ) -> None:
+        self._stores = stores
+        self._runtime = runtime
+        self._effects_of = effects_of
+        self.settled = 0
+        self.fenced_out = 0
+        self.starting: Starting = start_none
+        self.start_reading: StartReading = lambda read: read
+        self.time_limit: Callable[[float], AbstractContextManager[None]] = lambda _: nullcontext()
+        self.unblocked_queues: set[str] = set()
+
+    def effects_of(self, jobs: Iterable[Job]) -> EffectWriter:
+        """Return a handle for the effects of these jobs' tenants."""
+        tenant_ids = list(dict.fromkeys(job.effect.tenant_id for job in jobs))
+        if len(tenant_ids) == 1 or self._effects_of is None:
+            return self._stores(tenant_ids[0]).effects
+        return self._effects_of(tenant_ids)
+
+    def write(self, finished: Sequence[Finished], *, had_conflict: bool = False) -> None:
+        """Write the outcomes together, and mark each as `written`. If that raises, parts of the group may succeed.
+
+        An outcome that is refused even alone fails its task instead.
+        """
+        unwritten = [one for one in finished if not one.written]
+        while True:
+            try:
+                self._write_together(unwritten, had_conflict=had_conflict)
+            except REFUSALS as error:
+                if len(unwritten) > 1 or not fail_refused(self._runtime, unwritten[0], error):
+                    raise UnstorableRowError(cause_of(error)) from error
+            else:
+                return
+
+    def _write_together(self, finished: Sequence[Finished], *, had_conflict: bool) -> None:
+        started_at = self._runtime.clock.monotonic()
+        uncommitted = [one for one in finished if not one.committed]
+        if len({one.job.effect.effect_id for one in uncommitted}) < len(uncommitted):
+            raise ClaimLostError("this worker lost an effect and claimed it again, so it has two outcomes")
+        checks: Mapping[tuple[str, str], NewTask] = {}
+        if any(one.follow_ons or self._runtime.needs_transaction(one) for one in uncommitted):
+            checks = self._write_in_transaction(uncommitted)
+        elif uncommitted:
+            self._write_plain(uncommitted, had_conflict=had_conflict)
+        for one in finished:
+            if one.committed:
+                self._note_settled(one)
+        write_s = self._runtime.clock.monotonic() - started_at
+        with self.time_limit(write_s):
+            self._pass_on(finished)
+        if checks:
+            with suppress(OutboxError), self.time_limit(write_s):  # The stored checks then run as tasks.
+                self._check_chords(self.effects_of(one.job for one in uncommitted), checks)
+        self._report_unread(finished)
+
+    def _write_plain(self, finished: Sequence[Finished], *, had_conflict: bool) -> None:
+        effects = self.effects_of(one.job for one in finished)
+        owned = effects.settle_claims(_claims(finished), had_conflict=had_conflict).owned
+        for one in finished:
+            if one.job.effect.effect_id in owned:
+                self._note_settled(one)
+            else:
+                self._note_fenced_out(one)
+
+    def _write_in_transaction(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
+        """Write the outcomes in one transaction, and return the checks of chords that it has stored.
+
+        Follow-on tasks commit with the fenced outcome, so a stale or repeated run adds none, whatever their ids.
+        """
+        try:
+            return self._commit(finished)
+        except ClaimLostError:
+            if len(finished) > 1:
+                raise
+        # The fence refuses this write too. It finds out whether an earlier, unclear commit has stored the outcome.
+        self._write_plain(finished, had_conflict=False)
+        return {}
+
+    def _commit(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
+        ids = {(call.tenant_id, call.task_id) for one in finished for call in one.follow_ons}
+        if len({task_id for _, task_id in ids}) < len(ids):
+            raise InvalidInputError("the calls of two tenants have one id, so they cannot be stored together")
+        effects = self.effects_of(one.job for one in finished)
+        begin = self._stores(finished[0].job.effect.tenant_id).transactions.begin
+        combined = CombinedCommit(effects, finished)
+        committed = None
+        if not any(map(self._runtime.needs_transaction, finished)) and combined.is_possible():
+            with begin() as transaction:
+                committed = combined.commit(transaction, _claims(finished), self.starting, self.start_reading)
+        if committed is None:
+            with begin() as transaction:
+                calls, checks = with_deferred_checks(settle_with(effects, self._runtime, transaction, finished))
+                for kind in self._runtime.kinds().values():
+                    kind.write_with(self._stores, transaction, finished)
+                # Last, because a replacement takes over the id of the task that it replaces.
+                committed = Committed(calls, checks, self._commit_calls(effects, calls, transaction))
+        for one in finished:
+            one.follow_ons = ()
+            self._note_settled(one)
+        self._announce(committed.calls, committed.stored, committed.resumptions)
+        return committed.checks
+
+    def _commit_calls(
+        self, effects: EffectWriter, calls: Sequence[NewTask], transaction: Transaction | None
+    ) -> Enqueued:
+        """Store calls as the last write of a transaction, if there is one."""
+        with self.starting(startable_calls(calls)) as start:
+            stored = effects.enqueue(calls, transaction, start.holders)
+            start.claimed = stored.claimed
+            if transaction is not None:
+                transaction.commit()
+        return stored
+
+    def _announce(self, calls: Sequence[NewTask], stored: Enqueued, resumptions: Sequence[Resumption] = ()) -> None:
+        started = {effect.task_id for effect in stored.claimed}
+        hint_tasks(self._runtime.hints, [call for call in calls if call.task_id not in started], stored.at)
+        callers = [one.caller.effect for one in resumptions if one.caller.effect.task_id not in started]
+        hint_due(self._runtime.hints, [DueEffect(one.tenant_id, one.queue, effect_id=one.effect_id) for one in callers])
+
+    def _check_chords(self, effects: EffectWriter, checks: Mapping[tuple[str, str], NewTask]) -> None:
+        """Do what these stored checks would. A chord that has ended is left to its check."""
+        found = {
+            key: one for key, one in effects.chord_checks(checks.keys()).items() if one.state is not ChordState.ENDED
+        }
+        ends = [
+            ending_call(checks[key], checks[key].message, one)
+            for key, one in found.items()
+            if one.state is not ChordState.WAITING
+        ]
+        if ends:
+            self._announce(ends, self._commit_calls(effects, ends, None))
+        effects.end_checks([task_key(checks[key].tenant_id, checks[key].task_id) for key in found])
+
+    def _note_settled(self, one: Finished) -> None:
+        one.written = True
+        self.settled += 1
+        self._runtime.meters.settled(one.job.effect, one.settlement, one.timing)
+        if frees_permit(self._runtime, one.job):
+            hint_permit(self._runtime.hints, one.job.effect.tenant_id, one.job.effect.queue)
+        if one.settlement.edge.target is State.FAILED:
+            ending = "was dead-lettered" if one.job.effect.call is None else "has failed, and is kept for a retry"
+            _warn(one.job, f"{ending}: {one.settlement.error}")
+
+    def _note_fenced_out(self, one: Finished) -> None:
+        one.written = True
+        one.follow_ons = ()
+        self.note_lost(one.job)
+
+    def note_lost(self, job: Job) -> None:
+        """Count and log a job whose claim was lost."""
+        self.fenced_out += 1
+        self._runtime.meters.count(Count.FENCED_OUT)
+        _warn(job, "was claimed by another worker; nothing is written")
+
+    def _pass_on(self, written: Sequence[Finished]) -> None:
+        """Announce the work that these outcomes made due, and pass on their ordering keys."""
+        runtime = self._runtime
+        with_keys: list[Job] = []
+        for one in written:
+            effect = one.job.effect
+            settled = one.settlement
+            if effect.ordering_key or one.job.gives_keys or (settled.placement and settled.placement.key):
+                with_keys.append(one.job)
+            if settled.placement and not settled.placement.key:
+                hint_queue(runtime.hints, effect.tenant_id, settled.placement.queue)
+            elif settled.edge in (RETRY, RETRY_LATER, RETRY_TASK, SUSPEND):
+                queue = settled.retry.queue if settled.retry else effect.queue
+                hint_queue(runtime.hints, effect.tenant_id, queue, max(0.0, settled.delay.total_seconds()))
+            if settled.placement and one.committed:  # A backfill's launch has passed its former key to the next one.
+                hint_queue(runtime.hints, effect.tenant_id)
+            if settled.wait and not settled.wait.new_step:  # What it waits for may have arrived during the run.
+                hint_queue(runtime.hints, effect.tenant_id, effect.queue)
+            if one.follow_ons:
+                hint_tasks(runtime.hints, one.follow_ons, one.job.now())
+            if effect.ordering_key and settled.outcome == DropReason.REPLACED:
+                hint_unblock(runtime.hints, effect.tenant_id)  # Another effect of its key may carry its flag now.
+        if with_keys:
+            # An ordered launch has also settled others and stored their tasks. Many calls get their keys at once.
+            has_group = any(job.gives_keys or job.effect.ordering_key.startswith(LAUNCH_KEYS) for job in with_keys)
+            effect_ids = [] if has_group else [job.effect.effect_id for job in with_keys]
+            self.unblocked_queues |= unblock(self.effects_of(with_keys), runtime.hints, effect_ids)
+
+    def _report_unread(self, written: Sequence[Finished]) -> None:
+        jobs = []
+        for one in written:
+            workflow = one.job.effect.call and one.job.effect.call.workflow
+            may_have_signals = one.job.result.has_steps or (workflow and workflow.received)
+            if may_have_signals and one.settlement.edge.target is State.DONE:
+                jobs.append(one.job)
+        if jobs:
+            log_unread(self.effects_of(jobs), [job.effect.effect_id for job in jobs])
+
+
+def _claims(finished: Sequence[Finished]) -> Claims:
+    settlements = {one.job: one.settlement for one in finished}
+    return [(claim, {job.effect.effect_id: settlements[job] for job in jobs}) for claim, jobs in by_claim(settlements)]
+
+
+def settle_with(
+    effects: EffectWriter, runtime: EngineRuntime, transaction: Transaction, finished: Sequence[Finished]
+) -> list[NewTask]:
+    """Write outcomes in a transaction, and return the calls to store with them. Raises ClaimLostError."""
+    revoked = effects.settle_in(transaction, _claims(finished)) if finished else ()
+    calls: list[NewTask] = []
+    for one in finished:
+        effect = one.job.effect
+        if effect.effect_id not in revoked or one.settlement.outcome == DropReason.REVOKED:
+            calls += one.follow_ons
+            continue
+        calls += follow_ons_of_revoked(runtime.entropy, effect, one.follow_ons)
+        if one.settlement.replaced_by:
+            tasks = [[effect.task_id, effect.name, ""]]
+            calls.append(storing_revoked(runtime.entropy, effect.tenant_id, broker_queue(effect.queue), tasks))
+    return calls
+
+
+def frees_permit(runtime: EngineRuntime, job: Job) -> bool:
+    """Return whether other effects may be waiting for the job's permit, which is free once its outcome is stored."""
+    return is_separate(job.effect.queue) or bool(runtime.limits.tenant_slots)
+
+
+def by_claim(jobs: Iterable[Job]) -> list[tuple[Claim, list[Job]]]:
+    """Group jobs by the claim that took them."""
+    groups: dict[str, list[Job]] = defaultdict(list)
+    for job in jobs:
+        groups[job.claim_id].append(job)
+    return [(group[0].claim_of(tuple(job.effect for job in group)), group) for group in groups.values()]
+
+
+def _warn(job: Job, text: str) -> None:
+    effect = job.effect
+    with bound(worker=job.worker, claim_id=job.claim_id, tenant=effect.tenant_id, effect_id=effect.effect_id):
+        _log.warning("tenant %s: %s %s", effect.tenant_id, effect.label, text)

@@ -1,0 +1,1 @@
+"""The effects' documents, and the MongoDB commands that insert, find, claim and settle them."""

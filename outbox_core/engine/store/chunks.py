@@ -1,0 +1,70 @@
+"""The chunks of large calls."""
+
+from __future__ import annotations
+
+import zlib
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import require_own
+from outbox_core.engine.model.chunks import CHUNK_CHECK, distinct
+from outbox_core.engine.store.base import EffectCollections
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.workflows.chords_codec import CHORDS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import timedelta
+
+    from pymongo.client_session import ClientSession
+    from pymongo.database import Database
+
+    from outbox_core.engine.model.chunks import Chunk
+
+CHUNKS = "chunks"
+"""The collection, and the field in which an effect or a chord's document lists its chunks."""
+
+KEPT_UNTIL = "kept_until"
+_CHARS_PER_WRITE = 4_000_000
+
+
+def unlisted_chunks(
+    database: Database[dict[str, Any]], chunk_ids: Iterable[str], session: ClientSession | None = None
+) -> set[str]:
+    """Return those of the chunks that no effect or chord lists. Raises the driver's errors."""
+    unlisted = set(chunk_ids)
+    for name in (EFFECTS, CHORDS):
+        if unlisted:
+            listing = {CHUNKS: {"$in": list(unlisted), "$exists": True}}
+            # A transaction cannot use `distinct` on a sharded collection.
+            pipeline: list[dict[str, Any]] = [{"$match": listing}, {"$group": {"_id": f"${CHUNKS}"}}]
+            for group in database[name].aggregate(pipeline, session=session):
+                unlisted.difference_update(group["_id"])
+    return unlisted
+
+
+class ChunkWrites(EffectCollections):
+    """The methods of `EffectStore` for chunks. They join no transaction, so calls that share one do not conflict."""
+
+    def store_chunks(self, chunks: Iterable[Chunk], keep: timedelta = CHUNK_CHECK) -> None:
+        times = {"check_at": self._now() + keep}
+        if keep > CHUNK_CHECK:  # A later write must not shorten this.
+            times[KEPT_UNTIL] = times["check_at"]
+        documents = []
+        size = 0
+        for chunk in distinct(chunks):
+            if chunk.tenant_id not in self._others:
+                require_own(self._tenant, chunk.tenant_id, "a chunk")
+            own = {"_id": chunk.chunk_id, "tenant_id": chunk.tenant_id}
+            documents.append({**own, **times, "data": zlib.compress(chunk.text.encode(), 1)})
+            size += len(chunk.text)
+            if size >= _CHARS_PER_WRITE:
+                self._set_in(None, CHUNKS, documents)
+                documents = []
+                size = 0
+        self._set_in(None, CHUNKS, documents)
+
+    def chunks(self, chunk_ids: Sequence[str]) -> Mapping[str, str]:
+        query = {"_id": {"$in": list(chunk_ids)}, "tenant_id": self._tenant}
+        # A new primary's majority snapshot may be older than the write.
+        found = self._find(CHUNKS, query, ["data"], hint=[("_id", 1)], latest=True)
+        return {chunk["_id"]: zlib.decompress(chunk["data"]).decode() for chunk in found}

@@ -1,0 +1,235 @@
+"""A tenant's effect store on MongoDB, and the creation of its effects and tasks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import require_own, task_key
+from outbox_core.common.payload import json_bytes
+from outbox_core.common.transactions import is_in_memory
+from outbox_core.engine.keys.named_mongo import NamedCalls
+from outbox_core.engine.keys.ordering_mongo import Ordering
+from outbox_core.engine.keys.staged_mongo import StagedCalls
+from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.model.effect import Effect, Enqueued, Holder
+from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.pauses.effects_mongo import Pausing
+from outbox_core.engine.store.claiming import Claiming
+from outbox_core.engine.store.combined import CombinedWrites
+from outbox_core.engine.store.effects_codec import (
+    claimed_fields,
+    claimed_task_document,
+    decode_effect,
+    effect_document,
+    task_document,
+)
+from outbox_core.engine.store.reclaiming import Reclaiming
+from outbox_core.engine.store.revocations import Revocations
+from outbox_core.engine.workflows.chords import without_needless_checks
+from outbox_core.engine.workflows.chords_mongo import Chords
+from outbox_core.engine.workflows.steps_codec import WORKFLOW_FIELDS
+from outbox_core.engine.workflows.steps_mongo import StepWrites
+from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
+from outbox_core.stores.mongo.client import estimated_now, is_stand_in
+from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.inserts import insert_all, insert_in_order, insert_missing
+from outbox_core.stores.mongo.transactions import collection_in, session_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime, timedelta
+
+    from pymongo.client_session import ClientSession
+    from pymongo.collection import Collection
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.model.effect import NewEffect, NewTask
+
+
+class MongoEffectStore(
+    Claiming,
+    Reclaiming,
+    Revocations,
+    CombinedWrites,
+    Ordering,
+    NamedCalls,
+    Pausing,
+    StagedCalls,
+    StepWrites,
+    Chords,
+):
+    """An `EffectStore` for one tenant, or an `EffectWriter` for several."""
+
+    def enqueue(
+        self,
+        tasks: Sequence[NewTask],
+        transaction: Transaction | None = None,
+        holders: Mapping[str, Holder] | None = None,
+        *,
+        in_application: bool = False,
+        marks: bool = True,
+    ) -> Enqueued:
+        for task in tasks:
+            self._require_own(task)
+        if transaction is not None and is_in_memory(transaction) and not is_stand_in(self._database):
+            raise InvalidInputError("a task on MongoDB cannot join an in-memory transaction; use OutboxTest(app=app)")
+        self.store_chunks(chunk for task in tasks for chunk in task.chunks)
+        now = estimated_now(self._database)
+        self.write_chords(tasks, transaction)
+        tasks = without_needless_checks(tasks)
+        tasks, merging = self._merge(tasks, now, transaction)
+        duplicates: set[str] = set()
+        claimed: list[Effect] = []
+        size = self._limits.command_rows
+        for start in range(0, len(tasks), size):
+            some = tasks[start : start + size]
+            positions = self._positions(some, transaction, in_application=in_application)
+            inserted = self._insert_tasks(
+                some, positions, now, transaction, holders or {}, marks=in_application and marks
+            )
+            duplicates |= inserted.duplicates
+            claimed += inserted.claimed
+        if parts := self._parts_of_duplicates(tasks, duplicates):
+            self.enqueue(parts, transaction)
+        return Enqueued(now, frozenset(duplicates), merging.merged, claimed, merging.expected)
+
+    def _insert_tasks(
+        self,
+        tasks: Sequence[NewTask],
+        positions: Sequence[int],
+        now: datetime,
+        transaction: Transaction | None,
+        holders: Mapping[str, Holder],
+        *,
+        marks: bool,
+    ) -> Enqueued:
+        session = session_of(transaction)
+        effects = collection_in(transaction, self._effects)
+        revocations = self.revocations_of(tasks)
+        documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
+        if marks:
+            for document in documents:
+                document["in_transaction"] = True
+        held = [index for index, task in enumerate(tasks) if task.task_id in holders]
+        for index in held:
+            documents[index] |= claimed_fields(documents[index], holders[tasks[index].task_id], now)
+        stored = _insert_new(effects, tasks, documents, session)
+        successors = [(tasks[index], positions[index]) for index in stored if tasks[index].takes_over]
+        taken_over = self._take_over(effects, successors, now, revocations, transaction) if successors else set()
+        claimed = [decode_effect(documents[index]) for index in held if index not in stored]
+        return Enqueued(now, frozenset(tasks[index].task_id for index in stored) - taken_over, claimed=claimed)
+
+    def _take_over(
+        self,
+        effects: Collection[dict[str, Any]],
+        successors: Sequence[tuple[NewTask, int]],
+        now: datetime,
+        revocations: Mapping[str, datetime],
+        transaction: Transaction | None,
+    ) -> set[str]:
+        """Store calls, each with its position, in place of the replaced tasks that have their ids. Returns those."""
+        session = session_of(transaction)
+        by_id = {task_key(task.tenant_id, task.task_id): (task, position) for task, position in successors}
+        replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
+        fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
+        fields += ["origin", "replaced_by", "first_replaced_by"]
+        with translated():
+            found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
+            for old in found:
+                own = {"tenant_id": old["tenant_id"]}
+                if old.get("key_changed"):  # The next effect of its key carries the flag instead.
+                    blocked = {**own, "ordering_key": old.get("ordering_key"), "state": State.BLOCKED.value}
+                    effects.update_one(blocked, {"$set": {"key_changed": True}}, session=session, hint="ordered")
+                task, position = by_id[old["_id"]]
+                document = task_document(task.continuing(StoredEffect(old).claimed_at), now, revocations, position)
+                successor = self._continued(old, document, transaction)
+                if old.get("origin"):
+                    successor["origin"] = {**old["origin"], "dependent": False, "provisional": False}
+                effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)
+        return {by_id[old["_id"]][0].task_id for old in found}
+
+    def estimated_now(self) -> datetime:
+        return self._now()
+
+    def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
+        MongoLimiters(self._database).hold(key, length, by)
+
+    def remaining_hold(self, key: str) -> timedelta:
+        return MongoLimiters(self._database).remaining_hold(key)
+
+    def check(self, effect: NewEffect) -> None:
+        require_own(self._tenant, effect.tenant_id, "an effect")
+        try:
+            if effect.attributes is not None:
+                effect.attributes.require_storable("the set of event attributes")
+            if effect.trace:
+                json_bytes(dict(effect.trace), "the trace")
+        except InvalidInputError as error:
+            raise UnstorableRowError(str(error)) from error
+
+    def materialize(
+        self, effects: Sequence[NewEffect], now: datetime, transaction: Transaction | None = None
+    ) -> frozenset[str]:
+        for effect in effects:
+            if effect.tenant_id not in self._others:
+                require_own(self._tenant, effect.tenant_id, "an effect")
+        if session := session_of(transaction):
+            documents = [effect_document(effect, now) for effect in effects]
+            new_indexes = insert_missing(collection_in(transaction, self._effects), documents, session)
+            return frozenset(effect.effect_id for index, effect in enumerate(effects) if index in new_indexes)
+        inserted = self._insert_with_calls(effects, now)
+        effects = [effect for effect in effects if effect.effect_id not in inserted]
+        refused: dict[str, str] = {}
+        stopped: set[str] = set()
+        ordered = any(effect.placement and effect.placement.key for effect in effects)
+        # Inserts take a seventh of the time of `$setOnInsert` upserts. Commands are bounded, because each duplicate
+        # enlarges the size-limited reply (E47).
+        for start in range(0, len(effects), self._limits.command_rows):
+            chunk = effects[start : start + self._limits.command_rows]
+            documents = [effect_document(one, now) for one in chunk if not (ordered and one.tenant_id in stopped)]
+            rejections = (insert_in_order if ordered else insert_all)(self._effects, documents)
+            for rejection in rejections:
+                if (rejection.code, rejection.key) != (DUPLICATE_KEY, ("_id",)):
+                    refused[documents[rejection.index]["_id"]] = rejection.reason
+                    stopped.add(documents[rejection.index]["tenant_id"])
+            rejected_indexes = {rejection.index for rejection in rejections}
+            inserted |= {document["_id"] for index, document in enumerate(documents) if index not in rejected_indexes}
+        if refused:
+            raise RowsRefusedError(refused, frozenset(inserted))
+        return frozenset(inserted)
+
+    def _insert_with_calls(self, effects: Sequence[NewEffect], now: datetime) -> set[str]:
+        """Insert the effects and then their calls, up to the first that exists or is refused. Returns the new ids.
+
+        A launch that was stored earlier may have been paused or cancelled, or have made its call long ago.
+        """
+        calls = [claimed_task_document(one.call, one.holder, now) for one in effects if one.call and one.holder]
+        if not calls or len(effects) + len(calls) > self._limits.command_rows:
+            return set()
+        documents = [*(effect_document(effect, now) for effect in effects), *calls]
+        rejections = insert_all(self._effects, documents, ordered=True)
+        stored = documents[: rejections[0].index] if rejections else documents
+        return {document["_id"] for document in stored}
+
+
+def _insert_new(
+    effects: Collection[dict[str, Any]],
+    tasks: Sequence[NewTask],
+    documents: Sequence[dict[str, Any]],
+    session: ClientSession | None,
+) -> list[int]:
+    """Return the indexes of the tasks that existed already."""
+    if session is not None and any(task.may_exist for task in tasks):
+        inserted = insert_missing(effects, documents, session)
+        return [index for index in range(len(tasks)) if index not in inserted]
+    if session is None and any(task.key for task in tasks):
+        rejections = insert_in_order(effects, documents)
+    else:
+        rejections = insert_all(effects, documents, session)
+    for rejection in rejections:
+        if rejection.code != DUPLICATE_KEY:
+            raise InvalidInputError(f"task {tasks[rejection.index].task_id} cannot be stored: {rejection.reason}")
+    return [rejection.index for rejection in rejections]

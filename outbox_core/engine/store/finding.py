@@ -1,0 +1,120 @@
+"""The commands across tenants that a worker's dispatcher makes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import split_key
+from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.model.outcomes import LONGEST_PASS_OVER, PASSED_OVER, THIS_WORKER, TransitionValues
+from outbox_core.engine.model.states import PAUSE_DUE, State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.stored_queues import limited_queue, unlimited_queue
+from outbox_core.engine.pauses.effects_mongo import unrunnable_filter
+from outbox_core.engine.store.announcing import Announcing
+from outbox_core.engine.store.due_queues import distinct_values
+from outbox_core.engine.store.polling import Polling, in_queues
+from outbox_core.engine.store.transitions_codec import DUE, LAST_DATE, edge_update
+from outbox_core.stores.codec.base import prefix_range
+from outbox_core.stores.mongo.abandoned import abort_abandoned
+from outbox_core.stores.mongo.client import TOLERANT, estimated_now
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.locks import locked_ids
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+    from datetime import datetime, timedelta
+
+    from pymongo.database import Database
+
+    from outbox_core.engine.pauses.scopes import Unrunnable
+
+
+_PENDING = State.PENDING.value
+
+
+class WorkFinder:
+    """The time of these commands does not grow with history. Every call may raise TransientError."""
+
+    def __init__(self, database: Database[dict[str, Any]], timeout: timedelta) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+        self._effects = self._database["trigger_effects"]
+        self.polling = Polling(self._database)
+        self.announcing = Announcing(self._database, timeout)
+
+    def now(self) -> datetime:
+        """Estimate the server time, usually without a command. The estimate is never ahead."""
+        return estimated_now(self._database)
+
+    def abort_abandoned(self) -> int:
+        """Abort the idle transactions of the workers whose reports are overdue, and return their number."""
+        return abort_abandoned(self._database)
+
+    def queues(self) -> Sequence[str]:
+        """Return the stored queues that have pending effects, apart from the default one."""
+        return distinct_values(self._database, "queue", {"queue": {"$gt": ""}, "state": _PENDING}, "queued")
+
+    def set_aside(self, calls: Unrunnable, limit: int) -> int:
+        """Pause due calls or, if their task is unknown, move all to a stored queue of its own. Returns the count."""
+        query = {
+            "tenant_id": {"$gt": ""},
+            **unrunnable_filter(calls),
+            "state": _PENDING,
+            **(DUE if calls.pause else {}),
+        }
+        moving = [{"$set": {"queue": {"$literal": limited_queue(calls.queue, calls.bot_id)}, "was_unknown": True}}]
+        update = edge_update(PAUSE_DUE, TransitionValues()) if calls.pause else moving
+        return self._update_some(query, update, "tasks_by_name", limit)
+
+    def return_known(self, queue: str, limit: int) -> int:
+        """Move back the first calls of a stored queue, if they were set aside as unknown. Returns the count."""
+        query = {"tenant_id": {"$gt": ""}, "queue": queue, "state": _PENDING}
+        fields = {
+            "queue": {"$cond": ["$was_unknown", {"$literal": unlimited_queue(queue) or None}, "$queue"]},
+            "was_unknown": "$$REMOVE",
+        }
+        return self._update_some(query, [{"$set": fields}], "queued", limit)
+
+    def resume_passed_over(self, queues: Collection[str], names: Collection[str], limit: int) -> int:
+        """Make the work of these tasks and bots due, if a worker without them has postponed it. Returns the count."""
+        now = estimated_now(self._database)
+        query = {
+            "state": _PENDING,
+            "queue": in_queues(queues),
+            "not_before": {"$gt": now, "$lte": now + LONGEST_PASS_OVER},
+            "tenant_id": {"$gt": ""},
+            "bot_id": {"$in": list(names)},
+            "error_class": PASSED_OVER,
+            "last_error": prefix_range(f"{THIS_WORKER} ")["_id"],
+            "waits_for": None,  # A suspension keeps the error of an earlier claim.
+        }
+        fields = {"not_before": "$due_at", **dict.fromkeys(("error_class", "last_error"), "$$REMOVE")}
+        return self._update_some(query, [{"$set": fields}], "due", limit)
+
+    def _update_some(self, query: dict[str, Any], update: Sequence[Mapping[str, Any]], index: str, limit: int) -> int:
+        with translated():
+            found = list(self._effects.find(query, ["unique_key"], hint=index, limit=limit, batch_size=limit))
+            locked = list(locked_ids(self._effects, query["tenant_id"], found))
+            ids = [one["_id"] for one in found if one["_id"] not in locked]
+            if not ids:
+                return 0
+            return self._effects.update_many({**query, "_id": {"$in": ids}}, update, hint=BY_ID).modified_count
+
+    def terminated_claims(self, effect_ids: Sequence[str]) -> Mapping[str, str]:
+        """Return, for those of these tasks that an operator has terminated, the claim whose run must end."""
+        tenant_ids = list({split_key(effect_id)[0] for effect_id in effect_ids})
+        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": {"$in": tenant_ids}, "terminated_claim": {"$gt": ""}}
+        with translated():
+            found = self._effects.find(query, ["terminated_claim"], hint=BY_ID)
+            return {one["_id"]: one["terminated_claim"] for one in found}
+
+    def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[StoredEffect]:
+        """Return up to `limit` pending tasks in these queues that are not due yet."""
+        later = {"$gt": estimated_now(self._database), "$lte": LAST_DATE}
+        stored = [queue or None for queue in queues]
+        query = {"queue": {"$in": stored}, "state": _PENDING, "not_before": later, "kind": TASK}
+        fields = ["event_id", "bot_id", "queue", "message", "not_before"]
+        with translated():
+            found = self._effects.find(query, fields).hint("queued").limit(limit).batch_size(limit + 1)
+            return list(map(StoredEffect, found))

@@ -1,0 +1,87 @@
+"""What the engine needs from a database: one handle for all tenants, and others for one tenant or for several."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.common.transactions import OwnTransactions
+    from outbox_core.engine.limits.limiters import LimiterStore
+    from outbox_core.engine.model.leases import LeaseStore
+    from outbox_core.engine.model.workers import WorkerStore
+    from outbox_core.engine.pauses.scopes import PauseReads, Scope
+    from outbox_core.engine.store.protocols import EffectStore, EffectWriter
+
+
+class EngineTenant(Protocol):
+    """A handle for one tenant. It never reads or changes another tenant's data."""
+
+    @property
+    def tenant_id(self) -> str:
+        """The tenant's id."""
+
+    @property
+    def effects(self) -> EffectStore:
+        """The tenant's effects."""
+
+    @property
+    def transactions(self) -> OwnTransactions:
+        """Begins transactions in the database."""
+
+    def pauses(self) -> frozenset[Scope]:
+        """Read the active pauses that apply to the tenant's work. May raise TransientError."""
+
+
+EngineTenants: TypeAlias = "Callable[[str], EngineTenant]"
+"""Returns the handle for a tenant id."""
+
+
+class EngineGroup(Protocol):
+    """A handle for several tenants, so that their work shares commands."""
+
+    @property
+    def effects(self) -> EffectWriter:
+        """The effects of these tenants."""
+
+    def pauses(self) -> Mapping[str, frozenset[Scope]]:
+        """Read each tenant's active pauses, with one command. May raise TransientError."""
+
+
+class EngineMaintenance(Protocol):
+    """The operations that span tenants."""
+
+    @property
+    def leases(self) -> LeaseStore:
+        """The leases of all tenants' effects."""
+
+    def estimated_now(self) -> datetime:
+        """Return the server time, up to one round trip early. It usually needs no command."""
+
+
+class EngineStore(Protocol):
+    """All tenants of one database."""
+
+    @property
+    def maintenance(self) -> EngineMaintenance:
+        """The operations that span tenants."""
+
+    @property
+    def pauses(self) -> PauseReads:
+        """The pauses of all tenants."""
+
+    @property
+    def limiters(self) -> LimiterStore:
+        """Concurrency and rate limits."""
+
+    @property
+    def workers(self) -> WorkerStore:
+        """What workers report about themselves."""
+
+    def tenant(self, tenant_id: str) -> EngineTenant:
+        """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""
+
+    def group(self, tenant_ids: Sequence[str]) -> EngineGroup:
+        """Return a handle for several tenants. Raises InvalidInputError for an invalid id. No I/O."""

@@ -1,0 +1,45 @@
+"""The leases of all tenants on MongoDB."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from bson import ObjectId
+
+from outbox_core.engine.model.leases import MAX_OVERDUE
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.leases_codec import LEASE_FIELDS, decode_leases, ends_update, overdue_filter
+from outbox_core.engine.store.transitions_codec import NOW
+from outbox_core.engine.store.workers_codec import WORKERS
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from datetime import timedelta
+
+    from pymongo.database import Database
+
+    from outbox_core.engine.model.leases import Ends, Lease
+
+
+class MongoLeases:
+    """A `LeaseStore` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database
+        self._effects = database.get_collection(EFFECTS, codec_options=TOLERANT, read_concern=LOCAL)
+
+    def overdue(self, within: timedelta) -> Sequence[Lease]:
+        fields = {**dict.fromkeys(LEASE_FIELDS, 1), "now": NOW}
+        with translated():
+            found = self._effects.find(overdue_filter(within), fields).hint("due")
+            return decode_leases(found.limit(MAX_OVERDUE).batch_size(MAX_OVERDUE + 1))
+
+    def check_writes(self) -> None:
+        with translated():
+            self._database["ticks"].update_one({"_id": "write_check"}, {"$set": {"write": ObjectId()}}, upsert=True)
+
+    def record_ends(self, worker: str, ends: Ends) -> None:
+        with translated():
+            self._database[WORKERS].update_one({"_id": worker}, ends_update(ends), upsert=True)

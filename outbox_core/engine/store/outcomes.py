@@ -1,0 +1,177 @@
+"""Recording the outcomes of claimed effects on MongoDB. Run records are written first."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from pymongo import UpdateMany, UpdateOne
+from pymongo.errors import BulkWriteError
+
+from outbox_core.common.ids import effect_label
+from outbox_core.engine.model import states
+from outbox_core.engine.model.chunks import chunk_ids
+from outbox_core.engine.model.outcomes import Settlement
+from outbox_core.engine.model.states import State
+from outbox_core.engine.store.base import EffectCollections
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.protocols import Settled
+from outbox_core.engine.store.runs_codec import run_document, run_fields, run_filter
+from outbox_core.engine.store.transitions_codec import claims_filter, edge_filter, edge_update
+from outbox_core.errors import ClaimLostError, TransientError
+from outbox_core.stores.mongo.documents import ids_of
+from outbox_core.stores.mongo.errors import DRIVER_ERRORS, as_outbox_error, is_contention, translated
+from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.inserts import insert_all, only_duplicates, write_unless_duplicate
+from outbox_core.stores.mongo.transactions import session_of
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.model.effect import Claim, Effect
+    from outbox_core.engine.model.outcomes import RunPeriod, RunRecord, TransitionValues
+    from outbox_core.engine.model.states import Edge
+    from outbox_core.engine.store.protocols import Claims
+
+    _Run = tuple[str, Effect, Claim, RunRecord]
+
+_SHARED_RESULT_CHARS = 2_000
+
+
+class OutcomeWrites(EffectCollections):
+    """Settles effects, in batches or inside a transaction."""
+
+    def settle_claims(self, claims: Claims, *, had_conflict: bool = False) -> Settled:
+        expected = {
+            effect_id: (claim.claim_id, settlement.edge.target)
+            for claim, settlements in claims
+            for effect_id, settlement in settlements.items()
+        }
+        if not expected:
+            return Settled(frozenset(), frozenset())
+        return self._write_claimed(expected, lambda: self._settle(claims, expected), had_conflict=had_conflict)
+
+    def _settle(self, claims: Claims, expected: Mapping[str, tuple[str, State]]) -> Settled:
+        self._write_runs(claims)
+        writes = self._transitions(claims)
+        try:
+            with translated():
+                written = self._effects.bulk_write(writes, ordered=False)
+        except TransientError as error:
+            return self._check_settled(expected, error)
+        if written.matched_count == len(expected):
+            return Settled(frozenset(expected), frozenset())
+        return self._check_settled(expected, None)
+
+    def _transitions(self, claims: Claims, also: Mapping[str, object] | None = None) -> list[UpdateMany]:
+        """Equal outcomes share a statement, whatever their claims. `also` is a further condition."""
+        claim_ids = {effect_id: claim.claim_id for claim, settlements in claims for effect_id in settlements}
+        groups: dict[tuple[Edge, TransitionValues], dict[str, Settlement]] = defaultdict(dict)
+        for _claim, settlements in claims:
+            for effect_id, settlement in settlements.items():
+                values = settlement.transition_values()
+                if len(claim_ids) > 1 and _has_short_result(settlement):
+                    values = replace(values, result="")
+                groups[settlement.edge, values][effect_id] = settlement
+        return [
+            UpdateMany(
+                {**claims_filter(edge, self._tenants, {one: claim_ids[one] for one in group}), **(also or {})},
+                edge_update(edge, values, _periods(group), {} if values.result else _results(group)),
+                hint={"_id": 1},
+            )
+            for (edge, values), group in groups.items()
+        ]
+
+    def _check_settled(self, expected: Mapping[str, tuple[str, State]], error: TransientError | None) -> Settled:
+        """Given each effect's claim and new state, determine which were settled and which were lost."""
+        query = {"_id": {"$in": list(expected)}, "tenant_id": self._tenants}
+        found = self._find(EFFECTS, query, ["state", "claim_id"], hint=BY_ID, batch_size=len(expected) + 1)
+        current = {one["_id"]: one["state"] for one in found if one.get("claim_id") == expected[one["_id"]][0]}
+        if State.CLAIMED.value in current.values():
+            raise error or TransientError("some outcomes were not stored")
+        owned = {effect_id for effect_id, state in current.items() if state == expected[effect_id][1].value}
+        return Settled(frozenset(owned), frozenset(expected) - owned)
+
+    def _runs_of(self, claims: Claims) -> Iterator[_Run]:
+        for claim, settlements in claims:
+            for effect in claim.effects:
+                settlement = settlements.get(effect.effect_id)
+                if settlement is not None and settlement.run is not None:
+                    yield self._tenant_of(effect), effect, claim, settlement.run
+
+    def _write_runs(self, claims: Claims) -> None:
+        inserts: list[_Run] = []
+        upserts: list[_Run] = []
+        for tenant_id, effect, claim, run in self._runs_of(claims):
+            # A first attempt rarely has a run record yet, and an insert costs a seventh of an upsert.
+            runs = upserts if effect.attempts else inserts
+            runs.append((tenant_id, effect, claim, run))
+        if inserts:
+            documents = [run_document(*one) for one in inserts]
+            upserts += [inserts[rejection.index] for rejection in insert_all(self._runs, documents)]
+        # A duplicate key means that a newer claim wrote the record, so this write is fenced out.
+        write_unless_duplicate(self._runs, [_run_update(*one) for one in upserts])
+
+    def _tenant_of(self, effect: Effect) -> str:
+        return effect.tenant_id if effect.tenant_id in self._others else self._tenant
+
+    def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
+        with translated():
+            self._transition_in(transaction, claim, effect_id, Settlement(edge=states.MARK_CONSUMED))
+
+    def settle_in(self, transaction: Transaction, claims: Claims) -> Collection[str]:
+        session = session_of(transaction)
+        ids = [effect_id for _, settlements in claims for effect_id in settlements]
+        try:
+            self._write_runs_in(transaction, claims)
+            # The state changes come last. If one matches no effect, the transaction must not commit.
+            if len(ids) == 1:
+                ((claim, settlements),) = claims
+                return ids if self._transition_in(transaction, claim, ids[0], settlements[ids[0]]) else ()
+            if self._effects.bulk_write(self._transitions(claims), session=session).matched_count < len(ids):
+                raise ClaimLostError("a claim no longer holds one of its effects")
+            revoked = {"_id": {"$in": ids}, "tenant_id": self._tenants, "revoked": True}
+            return ids_of(self._read(revoked, ["_id"], transaction))
+        except BulkWriteError as error:
+            if is_contention(error) or not only_duplicates(error):
+                raise as_outbox_error(error) from error
+            raise ClaimLostError("a newer claim has written a run record") from error
+        except DRIVER_ERRORS as error:
+            raise as_outbox_error(error) from error
+
+    def _write_runs_in(self, transaction: Transaction, claims: Claims) -> None:
+        if runs := [_run_update(*one) for one in self._runs_of(claims)]:
+            self._runs.bulk_write(runs, session=session_of(transaction))
+
+    def _transition_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
+        """Apply a transition to one effect, and return whether it was revoked. Raises ClaimLostError."""
+        found = self._effects.find_one_and_update(
+            edge_filter(settlement.edge, self._tenants, [effect_id], claim.claim_id),
+            edge_update(settlement.edge, settlement.transition_values(), _periods({effect_id: settlement})),
+            ["revoked"],
+            hint=BY_ID,
+            session=session_of(transaction),
+        )
+        if found is None:
+            raise ClaimLostError(f"the claim no longer holds {effect_label(effect_id)}")
+        return bool(found.get("revoked"))
+
+
+def _has_short_result(settlement: Settlement) -> bool:
+    """Outcomes that differ only in such results share a statement, which costs the server far less than one each."""
+    return 0 < len(settlement.result) <= _SHARED_RESULT_CHARS and not chunk_ids(settlement.result)
+
+
+def _results(settlements: Mapping[str, Settlement]) -> dict[str, str]:
+    return {effect_id: settlement.result for effect_id, settlement in settlements.items() if settlement.result}
+
+
+def _periods(settlements: Mapping[str, Settlement]) -> dict[str, RunPeriod]:
+    return {effect_id: settlement.ran for effect_id, settlement in settlements.items() if settlement.ran}
+
+
+def _run_update(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> UpdateOne:
+    """Build an upsert that fails with a duplicate key error if a newer claim has written the run record."""
+    return UpdateOne(run_filter(tenant_id, effect, claim), {"$set": run_fields(effect, claim, run)}, upsert=True)

@@ -1,0 +1,377 @@
+"""The poll with which a worker finds work that was not announced to it."""
+
+from __future__ import annotations
+
+import math
+import re
+import sys
+import time
+from collections import defaultdict
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from bson.regex import Regex
+
+from outbox_core.common.ids import is_id
+from outbox_core.common.payload import stored_text
+from outbox_core.engine.limits.limiters_codec import LIMITERS, version_stages
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue, limited_queue, queue_prefixes
+from outbox_core.engine.model.workers import PEER_FOR
+from outbox_core.engine.pauses.pauses_codec import IS_OVER, PAUSES, scopes_of
+from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
+from outbox_core.engine.store.effects_codec import REVOCATIONS, revocation_times
+from outbox_core.engine.store.queues_codec import one_queue
+from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW
+from outbox_core.engine.store.workers_codec import WORKERS, decode_peer
+from outbox_core.errors import AccessDeniedError
+from outbox_core.stores.mongo.client import estimated_now
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from pymongo.database import Database
+
+    from outbox_core.engine.model.workers import Peer
+    from outbox_core.engine.pauses.scopes import Scope
+
+    Stages = list[dict[str, Any]]
+
+SCHEDULES = "schedules"
+"""The collection of the schedules of tasks, which the poll reads for the schedulers."""
+
+SAMPLE = 100
+_CURSOR_PATIENCE = 5
+"""A cursor stands still if it has not moved for this multiple of a poll's `patience`."""
+
+_FEW_EVENTS = 3
+_DENIED_RETRY_S = 60.0
+_BATCH = 10_000
+_LAST_CHARACTER = chr(sys.maxunicode)
+_EFFECTS = "trigger_effects"
+_PENDING = State.PENDING.value
+_DEFAULT_QUEUE = {"$not": {"$gt": ""}}
+"""A comparison with null would make the server fetch every document."""
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """A tenant has a pending effect in a stored queue. It is due at `not_before`, which is in `delay_s` seconds.
+
+    In a backlog, the time may be unknown. The delay is then minus infinity.
+    """
+
+    queue: str
+    tenant_id: str
+    not_before: datetime
+    delay_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class DueSchedule:
+    """A task's schedule that is due in `delay_s` seconds."""
+
+    key: str
+    is_entry: bool
+    delay_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LimitReads:
+    """What a poll reads of limits. The `closed` stored queues stay out of its sample.
+
+    For those that are `searched`, it reads one index key of each tenant instead. For those of `batches`, it reads the
+    calls that are about to come due. With `controls`, it reads their version.
+    """
+
+    closed: Collection[str] = ()
+    searched: Collection[str] = ()
+    batches: Collection[str] = ()
+    controls: bool = False
+
+
+_NO_LIMIT_READS = LimitReads()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Polled:
+    """The result of a poll.
+
+    `waiting` is a sample. If it is complete only up to a stored queue, `cut_at` names that queue. `undrained` and
+    `blocked` hold up to SAMPLE tenants with new events and changed ordering keys, and whether no worker seems to be
+    handling them. `ticks` holds the time until each tick is due. If `pause_is_over`, a pause must be lifted.
+    `schedules` has the first one that was set at run time, and a sample of the app's entries. The last three fields
+    answer the `LimitReads`.
+    """
+
+    waiting: Sequence[Waiting]
+    cut_at: str | None
+    pauses: Sequence[Scope]
+    peers: Sequence[Peer]
+    undrained: Mapping[str, bool]
+    blocked: Mapping[str, bool]
+    ticks: Mapping[str, timedelta]
+    pause_is_over: bool = False
+    last_revoked_at: datetime = EPOCH
+    has_recent_revocation: bool = False
+    schedules: Sequence[DueSchedule] = ()
+    searched: Sequence[Waiting] = ()
+    joining_batches: Sequence[Waiting] = ()
+    controls: int | None = None
+
+
+class Polling:
+    """Reads across tenants, in time that grows with neither history nor future work. May raise TransientError."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database
+        self._effects = database[_EFFECTS]
+        self._denied_until = 0.0
+
+    def poll(
+        self,
+        queues: Collection[str],
+        horizon: timedelta,
+        patience: timedelta,
+        app: str = "",
+        limits: LimitReads = _NO_LIMIT_READS,
+    ) -> Polled:
+        """Read, in one command, the effects that are due in these queues within `horizon`, and the rest of `Polled`.
+
+        Work that is newer than `patience` is probably being handled by the worker to which it was announced.
+        """
+        now = estimated_now(self._database)
+        pipeline = _poll_stages(queues, now, horizon, patience, app, limits)
+        with_peers = time.monotonic() >= self._denied_until
+        try:
+            found = self._read([*pipeline, _peers(now)] if with_peers else pipeline)
+        except AccessDeniedError:
+            if not with_peers:
+                raise
+            found = self._read(pipeline)  # The reports need a privilege of their own.
+            self._denied_until = time.monotonic() + _DENIED_RETRY_S
+        searched = ((one["queue"], tenant["_id"]) for one in found["searched"] for tenant in one["tenants"])
+        sample = found[_EFFECTS]
+        last_revoked_at = max(revocation_times(found[REVOCATIONS]).values(), default=EPOCH)
+        return Polled(
+            waiting=_waiting(sample),
+            cut_at=_cut_at(sample),
+            pauses=scopes_of(found[PAUSES]),
+            pause_is_over=bool(scopes_of(one for one in found[PAUSES] if one["over"])),
+            last_revoked_at=last_revoked_at,
+            has_recent_revocation=now - last_revoked_at < LONGEST_TRANSACTION,
+            peers=[decode_peer(one) for one in found[WORKERS]],
+            undrained=_neglected(found["event_sequences"]),
+            blocked=_neglected(found["blocked"]),
+            ticks={one["_id"]: one["next_at"] - one["now"] for one in found["ticks"] if _has_time(one)},
+            schedules=[_due_schedule(one) for one in found[SCHEDULES] if isinstance(one.get("fire_at"), datetime)],
+            searched=[Waiting(queue, tenant_id, now, -math.inf) for queue, tenant_id in searched if is_id(tenant_id)],
+            joining_batches=_waiting([{**one, **one["_id"]} for one in found["batches"]]),
+            controls=sum(int(one["version"]) for one in found[LIMITERS]) if limits.controls else None,
+        )
+
+    def _read(self, pipeline: Stages) -> Mapping[str, list[dict[str, Any]]]:
+        found = defaultdict(list)
+        with translated():
+            for document in self._effects.aggregate(pipeline, hint="due", batchSize=_BATCH):
+                found[document.get("source", _EFFECTS)].append(document)
+        return found
+
+    def has_due(self, queues: Collection[str], patience: timedelta) -> bool:
+        """Return whether an effect has been due in these queues for longer than `patience`. This is much cheaper."""
+        until = estimated_now(self._database) - patience
+        query = {"state": _PENDING, "queue": in_queues(queues), "not_before": {"$gte": FIRST_DATE, "$lte": until}}
+        with translated():
+            return self._effects.find_one(query, ["_id"], hint="due") is not None
+
+    def poll_rest(
+        self, polled: Polled, queues: Collection[str], horizon: timedelta, closed: Collection[str] = ()
+    ) -> Sequence[Waiting]:
+        """Return what a backlog kept out of a poll's sample, with two commands for each stored queue that has one."""
+        now = estimated_now(self._database)
+        rest: list[Waiting] = []
+        waiting = polled.waiting
+        queue = polled.cut_at
+        while queue is not None:
+            is_sampled = waiting and waiting[-1].delay_s > 0  # The sample has all of the queue's due effects.
+            if not is_sampled and queue not in closed:
+                rest += self.due_tenants(queue, now)
+            with translated():
+                pipeline = _sample(queues, now + horizon, closed, after=queue)
+                sample = list(self._effects.aggregate(pipeline, hint="due"))
+            waiting = _waiting(sample)
+            rest += waiting
+            following = _cut_at(sample)
+            queue = following if following and following > queue else None  # A damaged name does not sort later.
+        return rest
+
+    def due_tenants(self, queue: str, now: datetime, default_queue: str = "") -> list[Waiting]:
+        """Read one index key for each tenant that has pending effects in the queue."""
+        query = {**_due_at(now), "queue": one_queue(queue, default_queue) or _DEFAULT_QUEUE}
+        with translated():
+            # For the default queue, only `distinct` skips over a tenant's keys; a $group reads them all.
+            tenant_ids = self._effects.distinct("tenant_id", query)
+        return [Waiting(queue, tenant_id, now, -math.inf) for tenant_id in filter(is_id, tenant_ids)]
+
+
+def _due_at(now: datetime) -> dict[str, Any]:
+    return {
+        "tenant_id": {"$gt": ""},
+        "state": _PENDING,
+        "not_before": {"$gte": FIRST_DATE, "$lte": now},
+    }
+
+
+def _poll_stages(
+    queues: Collection[str], now: datetime, horizon: timedelta, patience: timedelta, app: str, limits: LimitReads
+) -> Stages:
+    pipeline = [
+        *_sample(queues, now + horizon, limits.closed),
+        _union(PAUSES, [{"$match": {"lifted_at": None}}, {"$project": {"over": IS_OVER}}]),
+        _union(REVOCATIONS, [{"$match": {"at": {"$gt": EPOCH}}}, {"$sort": {"at": -1}}, {"$limit": 1}]),
+        _union("ticks", [{"$match": {"_id": {"$in": ["drain", "sweep"]}}}, {"$set": {"now": NOW}}]),
+        _union("event_sequences", _undrained(patience)),
+        _union(_EFFECTS, _blocked(patience), source="blocked"),
+        _union(SCHEDULES, _schedules("", now + horizon, 1)),
+    ]
+    if app:
+        pipeline.append(_union(SCHEDULES, _schedules(app, now + horizon, SAMPLE)))
+    if limits.controls:
+        pipeline += [_union(LIMITERS, stages) for stages in version_stages(now)]
+    if limits.searched:
+        pipeline.append({"$unionWith": {"pipeline": _tenants_of_each(limits.searched, now)}})
+    if limits.batches:
+        soon = {
+            "state": _PENDING,
+            "queue": {"$in": list(limits.batches)},
+            "not_before": {"$gt": now, "$lte": now + horizon},
+        }
+        last = {"_id": {"queue": "$queue", "tenant_id": "$tenant_id"}, "not_before": {"$max": "$not_before"}}
+        pipeline.append(
+            _union(_EFFECTS, [{"$match": soon}, {"$group": last}, {"$set": {"now": NOW}}], source="batches")
+        )
+    return pipeline
+
+
+def _tenants_of_each(queues: Collection[str], now: datetime) -> Stages:
+    """Hosted servers limit the stages of a pipeline, so their number must not depend on the queues."""
+    join = {"from": _EFFECTS, "localField": "queue", "foreignField": "queue", "as": "tenants"}
+    return [
+        {"$documents": {"$literal": [{"queue": queue, "source": "searched"} for queue in queues]}},
+        {"$lookup": {**join, "pipeline": [{"$match": _due_at(now)}, {"$group": {"_id": "$tenant_id"}}]}},
+    ]
+
+
+def _peers(now: datetime) -> dict[str, Any]:
+    live = {"seen_at": {"$gt": now - PEER_FOR}, "stopped": {"$ne": True}}
+    return _union(WORKERS, [{"$match": live}, {"$project": {"topics": 1, "full": 1, "concurrency": 1}}])
+
+
+def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:
+    """Return the values for `$in` that match the stored queues of these queues, if they sort after a name."""
+    prefixes = [prefix for queue in queues for prefix in queue_prefixes(queue)]
+    # A compiled pattern has a flag that prevents the server from using it as an index bound.
+    limited = [Regex("^" + re.escape(prefix)) for prefix in prefixes if prefix > after]
+    return [*(queue for queue in queues if queue > after), *limited]
+
+
+def in_queues(queues: Collection[str]) -> dict[str, Any]:
+    """Return the condition for the stored queues of these queues, including the default one."""
+    return {"$in": [*stored_queues(queues), *([None] if "" in queues else [])]}
+
+
+def _sample(queues: Collection[str], until: datetime, closed: Collection[str], after: str | None = None) -> Stages:
+    """Return the stages that read the first pending effects from index keys, by stored queue and due time."""
+    is_open = {"$nin": sorted(closed)} if closed else {}
+    conditions: list[dict[str, Any]] = [{"$in": stored_queues(queues, after or ""), **is_open}]
+    if after is None and "" in queues:
+        conditions.append(_DEFAULT_QUEUE)
+    elif after and after != broker_queue(after):
+        conditions.append({"$gt": after, "$lt": limited_queue(broker_queue(after), _LAST_CHARACTER), **is_open})
+    pending = {"state": _PENDING, "not_before": {"$gte": FIRST_DATE, "$lte": until}}
+    branches = [{**pending, "queue": condition} for condition in conditions]
+    return [
+        {"$match": {"$or": branches}},
+        {"$sort": {"state": 1, "queue": 1, "not_before": 1}},
+        {"$limit": SAMPLE},
+        {"$project": {"_id": 0, "queue": 1, "tenant_id": 1, "not_before": 1}},
+        {"$set": {"now": NOW}},
+    ]
+
+
+def _undrained(patience: timedelta) -> Stages:
+    """A tenant is neglected if its cursor stands still, unless it has only a few events that have just arrived."""
+    cursor = {"from": "trigger_cursors", "localField": "_id", "foreignField": "_id", "as": "cursor"}
+    stalled = _older({"$first": "$cursor.updated_at"}, _CURSOR_PATIENCE * patience)
+    reached = {"$convert": {"input": {"$first": "$cursor.seq"}, "to": "double", "onError": 0, "onNull": 0}}
+    many = {"$gt": ["$last_seq", {"$add": [reached, _FEW_EVENTS]}]}
+    late = {"$or": [many, _older("$numbered_at", patience)]}
+    return [
+        {"$match": {"undrained": True, "tenant_id": {"$gt": ""}}},
+        {"$limit": SAMPLE},
+        {"$lookup": {**cursor, "pipeline": [{"$project": {"seq": 1, "updated_at": 1}}]}},
+        {"$project": {"neglected": {"$and": [stalled, late]}}},
+    ]
+
+
+def _blocked(patience: timedelta) -> Stages:
+    return [
+        {"$match": {"tenant_id": {"$gt": ""}, "key_changed": True}},
+        {"$limit": SAMPLE},
+        {"$group": {"_id": "$tenant_id", "neglected": {"$max": _older("$updated_at", patience)}}},
+    ]
+
+
+def _schedules(app: str, until: datetime, limit: int) -> Stages:
+    return [
+        {"$match": {"app": app, "fire_at": {"$gte": FIRST_DATE, "$lte": until}}},
+        {"$sort": {"fire_at": 1}},
+        {"$limit": limit},
+        {"$project": {"app": 1, "fire_at": 1, "now": NOW}},
+    ]
+
+
+def _due_schedule(found: Mapping[str, Any]) -> DueSchedule:
+    return DueSchedule(str(found["_id"]), bool(found["app"]), (found["fire_at"] - found["now"]).total_seconds())
+
+
+def _older(moment: object, age: timedelta) -> dict[str, Any]:
+    """A missing time counts as old."""
+    return {"$lt": [moment, {"$subtract": [NOW, age // timedelta(milliseconds=1)]}]}
+
+
+def _union(collection: str, stages: Stages, source: str = "") -> dict[str, Any]:
+    return {
+        "$unionWith": {
+            "coll": collection,
+            "pipeline": [*stages, {"$set": {"source": {"$literal": source or collection}}}],
+        }
+    }
+
+
+def _waiting(sample: Sequence[Mapping[str, Any]]) -> list[Waiting]:
+    return [
+        Waiting(stored_text(one, "queue"), one["tenant_id"], one["not_before"], _delay_s(one))
+        for one in sample
+        if is_id(one.get("tenant_id")) and isinstance(one.get("not_before"), datetime)  # The sweep finds the others.
+    ]
+
+
+def _delay_s(effect: Mapping[str, Any]) -> float:
+    delay: timedelta = effect["not_before"] - effect["now"]
+    return delay.total_seconds()
+
+
+def _cut_at(sample: Sequence[Mapping[str, Any]]) -> str | None:
+    return stored_text(sample[-1], "queue") if len(sample) == SAMPLE else None
+
+
+def _neglected(tenants: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
+    return {one["_id"]: one["neglected"] for one in tenants if is_id(one["_id"])}
+
+
+def _has_time(tick: Mapping[str, Any]) -> bool:
+    return isinstance(tick.get("next_at"), datetime)

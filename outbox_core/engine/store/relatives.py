@@ -1,0 +1,144 @@
+"""Revoking tasks and running them again."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import split_key, task_key
+from outbox_core.engine.model import states
+from outbox_core.engine.model.effect import Revoked
+from outbox_core.engine.model.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
+from outbox_core.engine.model.repeats import RECEIPTS_OF
+from outbox_core.engine.model.states import UNFINISHED, State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.stored_queues import broker_queue, unlimited_queue
+from outbox_core.engine.store.base import EffectCollections
+from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update, own_entry, revoke_update
+from outbox_core.engine.workflows.steps_codec import CONTINUED
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.common.transactions import Transaction
+
+
+_FIELDS = [
+    "tenant_id",
+    "event_id",
+    "bot_id",
+    "state",
+    "outcome",
+    "done_at",
+    "queue",
+    "default_queue",
+    "in_transaction",
+    "created_at",
+    "revoked",
+    "members",
+    "place",
+    "steps",
+    "set_aside",
+    "replacement",
+    "replaced_by",
+    "continues",
+    "erased",
+    "merged_calls",
+]
+_UNFINISHED = {"state": {"$in": [state.value for state in UNFINISHED]}}
+_REVOKE_ROUNDS = 3
+"""A task can be replaced, and that replacement take over its id, between a read and a write."""
+
+
+class RelativeWrites(EffectCollections):
+    """The methods of `EffectStore` for a task and the tasks that it waits for or was replaced by."""
+
+    def relatives(
+        self, task_ids: Sequence[str], transaction: Transaction | None = None, *, with_message: bool = False
+    ) -> Sequence[StoredEffect]:
+        keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]
+        fields = [*_FIELDS, "message"] if with_message else _FIELDS
+        return list(map(StoredEffect, self._read(self._with_ids(keys), fields, transaction)))
+
+    def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
+        rows = self.relatives(task_ids)
+        written: set[str] = set()
+        for _ in range(_REVOKE_ROUNDS):
+            remaining = [row for row in rows if _is_open(row) and not (row.is_revoked and row.effect_id in written)]
+            if not remaining:
+                break
+            self._mark_revoked(remaining, terminate=terminate)
+            written.update(row.effect_id for row in remaining)
+            rows = self.relatives(task_ids)  # A revoked task starts no others, so this shows all of them.
+        # An earlier call may have been interrupted before it reached a replaced task's canvas.
+        return [_revoked(row) for row in rows if row.is_revoked and (row.effect_id in written or bool(row.replaced_by))]
+
+    def _mark_revoked(self, rows: Sequence[StoredEffect], *, terminate: bool) -> None:
+        by_queue: dict[str, list[str]] = defaultdict(list)
+        for row in rows:
+            if not row.is_continued:
+                by_queue[unlimited_queue(row.queue)].append(row.effect_id)
+        for queue, ids in by_queue.items():
+            self._update_all({**self._with_ids(ids), **_UNFINISHED}, revoke_update(queue, terminate=terminate))
+        if continued := [row.effect_id for row in rows if row.is_continued]:
+            ended = {"revoked": True, "outcome": DropReason.REVOKED.value, "done_at": NOW, "updated_at": NOW}
+            self._update_all({**self._with_ids(continued), **CONTINUED}, [{"$set": ended}])
+
+    def end_replaced(self, task_ids: Sequence[str]) -> Sequence[str]:
+        rows = self.relatives(task_ids)
+        # A retry of their caller may have started the chain again.
+        stopped = [row for row in rows if row.is_continued and not self._has_unfinished(row)]
+        self._mark_revoked(stopped, terminate=False)
+        return [split_key(row.effect_id)[-1] for row in stopped]
+
+    def close_replaced(self, task_ids: Sequence[str]) -> None:
+        keys = [task_key(self._tenant, task_id) for task_id in task_ids]
+        self._update_all({**self._with_ids(keys), **CONTINUED}, [{"$set": {"done_at": NOW, "updated_at": NOW}}])
+
+    def _has_unfinished(self, task: StoredEffect, transaction: Transaction | None = None) -> bool:
+        """Return whether a task is unfinished, or one of those that have replaced it."""
+        level: Sequence[StoredEffect] = [task]
+        seen: set[str] = set()
+        while level and not any(one.is_unfinished for one in level):
+            ids = {task_id for one in level if one.is_continued for task_id in one.replaced_by} - seen
+            seen |= ids
+            level = self.relatives(sorted(ids), transaction) if ids else ()
+        return bool(level)
+
+    def rerun(
+        self,
+        transaction: Transaction,
+        effect_ids: Sequence[str],
+        replaced_ids: Sequence[str],
+        cause: TransitionValues,
+        receipts: Mapping[str, str] | None = None,
+    ) -> None:
+        if effect_ids:
+            update = edge_update(states.RERUN, cause)
+            if receipts:
+                inherited = own_entry(receipts)
+                trace = {"$mergeObjects": ["$trace", {RECEIPTS_OF: inherited}]}
+                update.append({"$set": {"trace": {"$cond": [inherited, trace, "$trace"]}}})
+            query = edge_filter(states.RERUN, self._tenants, effect_ids)
+            self._update_all(
+                {**query, "erased": None, "outcome": {"$in": [None, *UNSUCCESSFUL_OUTCOMES]}}, update, transaction
+            )
+        if replaced_ids:
+            continued = {"outcome": DropReason.REPLACED.value, "revoked": "$$REMOVE", "done_at": "$$REMOVE"}
+            continued["review_at"] = "$$REMOVE"
+            query = {**self._with_ids(replaced_ids), "state": State.DONE.value}
+            self._update_all(query, [{"$set": continued}], transaction)
+
+    def _with_ids(self, effect_ids: Sequence[str]) -> dict[str, Any]:
+        return {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants}
+
+
+def _is_open(row: StoredEffect) -> bool:
+    return row.is_unfinished or row.is_continued
+
+
+def _revoked(row: StoredEffect) -> Revoked:
+    queue = broker_queue(row.queue)
+    claimed = row.state == State.CLAIMED
+    task_id = split_key(row.effect_id)[-1]
+    return Revoked(row.tenant_id, task_id, queue, claimed, tuple(row.dependent_tasks), bool(row.replaced_by))

@@ -1,0 +1,380 @@
+"""The filter and update of each edge in the state machine of an effect."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS, SHORTEST_RETENTION
+from outbox_core.engine.model.chunks import chunk_ids
+from outbox_core.engine.model.effect import RESTORED, TASK
+from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.model.states import (
+    BLOCK,
+    CRASHED,
+    KILLED,
+    PASS_OVER,
+    PAUSE,
+    RECLAIM,
+    RENEW,
+    REPLAY,
+    REROUTE,
+    RERUN,
+    RETRY,
+    UNBLOCK,
+    Attempts,
+    Edge,
+    Fence,
+    Flag,
+    Guard,
+    NotBefore,
+    State,
+)
+from outbox_core.engine.model.stored_queues import unlimited_queue
+from outbox_core.engine.store.effects_codec import call_fields
+from outbox_core.engine.workflows.paths import OPEN_WAIT
+from outbox_core.engine.workflows.paths_codec import PATH_FIELDS, claimed_open_wait, path_fields
+from outbox_core.engine.workflows.steps_codec import failed_steps_fields, wait_fields
+from outbox_core.errors import BotOverstayedError, InvariantError
+from outbox_core.stores.codec.base import with_chunks
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.outcomes import RunPeriod, TransitionValues
+    from outbox_core.engine.workflows.steps import Wait
+
+NOW = "$$NOW"
+FIRST_DATE = datetime(1, 1, 1, tzinfo=UTC)
+LAST_DATE = datetime(9999, 12, 31, 23, 59, 59, 999000, tzinfo=UTC)
+
+# A missing date compares as earlier than $$NOW, so DUE checks the type. A plain range matches only dates, so MALFORMED
+# uses $expr, with one bound per clause so that the index applies.
+DUE = {"not_before": {"$type": "date"}, "$expr": {"$lte": ["$not_before", NOW]}}
+MALFORMED = {
+    "$or": [
+        {"$expr": {"$lt": ["$not_before", FIRST_DATE]}},
+        {"$expr": {"$gt": ["$not_before", LAST_DATE]}},
+    ]
+}
+
+# After a crash, the calls of a batch run in batches of half its size. Only one that ran alone uses an attempt.
+_WAS_BATCHED = {"$isNumber": "$batch_size"}
+_WAS_SHARED = {"$and": [_WAS_BATCHED, {"$gt": ["$batch_size", 1]}]}
+_HALVED = {"$cond": [_WAS_BATCHED, {"$max": [1, {"$toLong": {"$multiply": ["$batch_size", 0.5]}}]}, "$$REMOVE"]}
+
+_IS_CLAIMED = {"$eq": ["$state", State.CLAIMED.value]}
+_DUE_UNLESS_CLAIMED = {"$cond": [_IS_CLAIMED, "$not_before", {"$min": ["$not_before", NOW]}]}
+_PENDING_UNLESS_CLAIMED = {"$cond": [_IS_CLAIMED, "$state", State.PENDING.value]}
+
+
+def revoke_update(queue: str, *, terminate: bool = False) -> list[dict[str, Any]]:
+    """Return the update that revokes a task of a stored queue. It then waits for no time, limit or ordering key.
+
+    With `terminate`, it also names the claim whose run must end, if the task is claimed.
+    """
+    unlimited = {"$literal": unlimited_queue(queue) or None}
+    fields = {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED, "state": _PENDING_UNLESS_CLAIMED, "queue": unlimited}
+    if terminate:
+        fields["terminated_claim"] = {"$cond": [_IS_CLAIMED, "$claim_id", "$terminated_claim"]}
+    return [{"$set": fields}]
+
+
+def reclaim_update(values: TransitionValues, spared_ids: Sequence[Any]) -> list[dict[str, Any]]:
+    """Return the update of RECLAIM. The effects in `spared_ids` count it in `spared` instead of `attempts`."""
+    fields = edge_update(RECLAIM, values)[0]["$set"]
+    if spared_ids:
+        spared = {"$in": ["$_id", {"$literal": list(spared_ids)}]}
+        fields["attempts"] = {"$cond": [spared, "$attempts", fields["attempts"]]}
+        fields["spared"] = {"$cond": [spared, _plus_one("spared"), "$spared"]}
+    return [{"$set": fields}]
+
+
+def edge_filter(
+    edge: Edge, tenant_id: str | dict[str, Any], effect_ids: Iterable[Any], claim_id: str = ""
+) -> dict[str, Any]:
+    """Return a filter that matches the given effects only if they can take this edge."""
+    if edge.fence is Fence.HOLD and not claim_id:
+        raise InvariantError(f"{edge.name} without a claim_id")
+    query: dict[str, Any] = {"_id": {"$in": list(effect_ids)}, "tenant_id": tenant_id}
+    if claim_id and edge.fence is not Fence.MINT:
+        query["claim_id"] = claim_id
+    sources = [source.value for source in edge.sources]
+    query["state"] = sources[0] if len(sources) == 1 else {"$in": sources}
+    if edge.guard in {Guard.DUE, Guard.LEASE_OVER}:
+        query |= DUE
+    if edge.guard is Guard.MALFORMED and not claim_id:
+        query |= MALFORMED
+    return query
+
+
+def claims_filter(edge: Edge, tenant_id: str | dict[str, Any], claim_ids: Mapping[str, str]) -> dict[str, Any]:
+    """Like `edge_filter`, given the claim of each effect. Each effect is compared with its own."""
+    first, *others = dict.fromkeys(claim_ids.values())
+    query = edge_filter(edge, tenant_id, claim_ids, first)
+    if not others:
+        return query
+    is_own = {"$eq": ["$claim_id", own_entry(claim_ids)]}
+    return {**query, "claim_id": {"$in": [first, *others]}, "$and": [{"$expr": is_own}]}
+
+
+def edge_update(
+    edge: Edge,
+    values: TransitionValues,
+    ran: Mapping[str, RunPeriod] | None = None,
+    results: Mapping[str, str] | None = None,
+) -> list[dict[str, Any]]:
+    """Return an edge's update pipeline. Strings use $literal, so a leading $ is not read as a field path.
+
+    `ran` has the period of each effect's run, and `results` those results that are not in `values`, by id.
+    """
+    # Always a pipeline: plain operators save only about 5 µs per effect and would need a second form of each edge.
+    fields: dict[str, Any] = {"state": edge.target.value, "updated_at": NOW}
+    if edge.fence is Fence.MINT:
+        if not values.claim_id:
+            raise InvariantError(f"{edge.name} without a claim_id")
+        # A malformed count may hide an earlier claim, and a first claim skips the check for a finished run.
+        claims = _plus_one("claims", unreadable=1)
+        fields |= {
+            "claim_id": {"$literal": values.claim_id},
+            "claimed_by": {"$literal": values.worker},
+            "claimed_at": NOW,
+            "claims": claims,
+            OPEN_WAIT: claimed_open_wait(claims),
+            "waits_for": "$$REMOVE",
+            "batch_size": "$$REMOVE",
+        }
+    if edge.attempts is not Attempts.KEEP:
+        fields["attempts"] = _plus_one("attempts") if edge.attempts is Attempts.SPEND else 0
+    not_before = _not_before(edge, values)
+    if not_before is not None:
+        fields["not_before"] = not_before
+    fields |= _flags(edge) | _ordering(edge) | _start_mark(edge) | _interruption(edge, values)
+    fields |= _unused_claim(edge, values)
+    if edge is RENEW:  # One that changes nothing is no write, so it does not abort the transaction of a step.
+        fields["updated_at"] = {"$cond": [{"$gt": [not_before, "$not_before"]}, NOW, "$updated_at"]}
+    if edge is RECLAIM:
+        fields |= _reclaim(values)
+    elif edge is RETRY and values.error_class == CRASHED:
+        fields |= {"attempts": {"$cond": [_WAS_SHARED, "$attempts", _plus_one("attempts")]}, "batch_limit": _HALVED}
+    elif edge.runs_alone is Flag.CLEAR and (values.batch_limit or edge.waiting is not Flag.SET):
+        fields["batch_limit"] = values.batch_limit or "$$REMOVE"
+    fields |= _given(values)
+    fields |= _restart(edge, values) | _retention(edge, values)
+    if ran:
+        fields["ran"] = own_entry({effect_id: list(period) for effect_id, period in ran.items()})
+    if results:
+        fields["result"] = {"$ifNull": [own_entry(results), "$result"]}
+    if edge.remembered and not (values.wait and values.wait.is_held):  # Those runs would fill the history.
+        fields["history"] = _history(edge, values, fields.get("ran"))
+    return [{"$set": fields}]
+
+
+def _start_mark(edge: Edge) -> dict[str, Any]:
+    """Mark a unique task that is pending again. Its next run skips recorded work, so it must take no further call."""
+    is_requeued = State.CLAIMED in edge.sources and edge.target is State.PENDING
+    if not is_requeued or edge in (PASS_OVER, REROUTE):  # These two are decided before the task runs.
+        return {}
+    return {"may_have_run": {"$cond": ["$unique_key", True, "$$REMOVE"]}}
+
+
+def _interruption(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+    """Mark a run whose process could not report `calls_ordinary`. Unlike the history, this outlasts an erasure."""
+    was_killed = values.error_class in (*KILLED, BotOverstayedError.__name__)
+    return {"interrupted": True} if edge is RECLAIM or was_killed or values.interrupted else {}
+
+
+def _unused_claim(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+    """Count a claim that has certainly started no run. Any other claim may have, even if it leaves no trace."""
+    is_unused = values.unstarted or edge in (PASS_OVER, REROUTE, BLOCK, PAUSE)
+    return {"unused_claims": _plus_one("unused_claims")} if is_unused else {}
+
+
+def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+    """Return the fields with which an effect starts again."""
+    fields: dict[str, Any] = {}
+    if edge.attempts is Attempts.RESET:
+        fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
+        fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
+        fields |= {"in_transaction": "$$REMOVE", "refusals": "$$REMOVE"}
+    if edge is REPLAY and values.failed_steps:
+        fields |= dict.fromkeys(("waits_for", OPEN_WAIT, "unreached"), "$$REMOVE")
+    if values.accept_changes:  # A claim would copy `waits_for`.
+        fields |= dict.fromkeys(("waits_for", OPEN_WAIT), "$$REMOVE")
+        fields |= {"state": "$state", "not_before": {"$min": ["$not_before", NOW]}}
+    if edge in (REPLAY, RERUN) and values.operation:
+        fields["replay"] = {"$cond": ["$set_aside", {"$literal": values.operation}, "$$REMOVE"]}
+    if edge is RERUN:  # It is a new call, from which `expires` counts.
+        fields |= {"outcome": "$$REMOVE", "created_at": NOW}
+        fields["first_created_at"] = {"$ifNull": ["$first_created_at", "$created_at"]}
+    return fields
+
+
+def _retention(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+    """Return when a task expires or, if it may still be needed then, when a worker decides that."""
+    if edge is RERUN:
+        return dict.fromkeys(("expires_at", "review_at"), "$$REMOVE")
+    if edge.target is not State.DONE or values.replaced_by:
+        return {}
+    if edge.fence is Fence.NONE:  # Operators' tools do not know the task's options.
+        soonest = {"$add": [NOW, int(SHORTEST_RETENTION.total_seconds() * 1000)]}
+        return {"review_at": {"$cond": [{"$eq": ["$kind", TASK]}, soonest, "$$REMOVE"]}}
+    if values.keep is None:
+        return {}
+    at = {"$add": [NOW, int(values.keep.total_seconds() * 1000)]}
+    may_be_needed = {"$or": ["$keeps_id", "$origin", "$members", "$related", "$debounce_key"]}
+    return {
+        "expires_at": {"$cond": [may_be_needed, "$$REMOVE", at]},
+        "review_at": {"$cond": [may_be_needed, at, "$$REMOVE"]},
+    }
+
+
+def own_entry(entries: Mapping[str, object], key: str = "$_id") -> dict[str, Any]:
+    """Return an expression for an effect's own entry, or null if it has none."""
+    values = {"$literal": [*entries.values(), None]}
+    return {"$arrayElemAt": [values, {"$indexOfArray": [{"$literal": list(entries)}, key]}]}
+
+
+def _retry_fields(retry: NewTask) -> dict[str, Any]:
+    fields: dict[str, Any] = {name: {"$literal": value} for name, value in call_fields(retry).items()}
+    fields["queue"] = {"$cond": ["$revoked", "$queue", fields["queue"]]}
+    if ids := chunk_ids(retry.message):  # Its steps may need the other chunks.
+        fields["chunks"] = with_chunks(ids, {"$cond": ["$steps", "$chunks", []]})
+    if retry.new_arguments:  # Those of a newer call must not replace them.
+        fields["debounce_key"] = "$$REMOVE"
+    return fields
+
+
+def _given(values: TransitionValues) -> dict[str, Any]:
+    """Return the fields that an outcome writes."""
+    texts = {"outcome": values.outcome, "result": values.result, "message": values.message}
+    fields: dict[str, Any] = {name: {"$literal": text} for name, text in texts.items() if text}
+    if values.error:
+        fields |= {"last_error": {"$literal": values.error}, "error_class": {"$literal": values.error_class}}
+        details = {"traceback": values.traceback, "error_at": values.error_at, "log": values.log}
+        details["error_step"] = values.error_step
+        fields |= {name: {"$literal": text} if text else "$$REMOVE" for name, text in details.items()}
+    if values.is_refusal:
+        fields["refusals"] = _plus_one("refusals")
+    if values.calls_ordinary:
+        fields["calls_ordinary"] = True
+    if values.from_start:
+        fields |= dict.fromkeys(("steps", "waits_for", "set_aside", *PATH_FIELDS), "$$REMOVE")
+    if values.path is not None:
+        fields |= path_fields(values.path)
+    if values.failed_steps is not None:
+        fields |= failed_steps_fields(values.failed_steps)
+    if values.replaced_by:  # The id is kept until the last of them takes it over.
+        fields["replaced_by"] = {"$literal": list(values.replaced_by)}
+        fields["outcome"] = {"$cond": ["$revoked", DropReason.REVOKED.value, fields["outcome"]]}
+        fields["done_at"] = {"$cond": ["$revoked", NOW, "$$REMOVE"]}
+    if values.wait is not None:
+        fields |= wait_fields(values.wait)
+    if values.retry is not None:
+        fields |= _retry_fields(values.retry)
+    if ids := chunk_ids(values.result):
+        fields["chunks"] = with_chunks(ids, fields.get("chunks", "$chunks"))
+    if values.placement is not None:
+        fields |= {name: {"$literal": value} for name, value in values.placement.fields().items()}
+    return fields
+
+
+def _reclaim(values: TransitionValues) -> dict[str, Any]:
+    """Return the fields that end an expired claim. The effect is not blamed if its worker was asked to stop."""
+    stopped = {"$in": ["$claimed_by", {"$literal": list(values.stopped_workers)}]}
+    is_blameless = {"$or": [stopped, _WAS_SHARED]}
+    return {
+        "attempts": {"$cond": [is_blameless, "$attempts", _plus_one("attempts")]},
+        "runs_alone": {"$cond": [is_blameless, "$runs_alone", True]},
+        "batch_limit": {"$cond": [stopped, "$batch_limit", _HALVED]},
+        "claim_id": None,
+    }
+
+
+def _ordering(edge: Edge) -> dict[str, Any]:
+    """Return the fields that take or free an ordering key; see `Edge`."""
+    changed = {"key_changed": {"$cond": ["$ordering_key", True, "$$REMOVE"]}}
+    if edge is UNBLOCK:
+        return {"key_held": True, "key_changed": "$$REMOVE"}
+    if edge in (REPLAY, RERUN):
+        waits = {"$and": ["$ordering_key", {"$not": ["$key_held"]}]}
+        return {**changed, "state": {"$cond": [waits, State.BLOCKED.value, edge.target.value]}}
+    if edge.target is State.FAILED:
+        return {**changed, "key_held": {"$cond": ["$dead_blocks", "$key_held", "$$REMOVE"]}}
+    return {**changed, "key_held": "$$REMOVE"} if edge.target is State.DONE else {}
+
+
+def _flags(edge: Edge) -> dict[str, Any]:
+    """Return the fields that an edge sets or clears regardless of its parameters."""
+    first_time = {"$ifNull": ["$waiting_since", NOW]}
+    columns: list[tuple[Flag, str, Any, Any]] = [
+        (edge.due_at, "due_at", "$not_before", "$$REMOVE"),
+        (edge.runs_alone, "runs_alone", True, False),
+        (edge.consumed, "consume_marked", True, False),
+        (edge.done_at, "done_at", NOW, "$$REMOVE"),
+        (edge.waiting, "waiting_since", first_time, "$$REMOVE"),
+    ]
+    return {name: to if flag is Flag.SET else off for flag, name, to, off in columns if flag is not Flag.KEEP}
+
+
+def _history(edge: Edge, values: TransitionValues, ran: object) -> dict[str, Any]:
+    """Return the history with the current claim and its outcome appended, limited to MAX_HISTORY entries."""
+    failure = {"error": values.error[:MAX_HISTORY_ERROR_CHARS], "error_class": values.error_class}
+    request = {"by": values.by, "why": values.why, "operation": values.operation}
+    entry: dict[str, Any] = {
+        "edge": edge.name,
+        "at": NOW,
+        **{name: f"${name}" for name in ("claimed_by", "claimed_at", "claim_id")},
+        **{name: {"$literal": text} for name, text in {**failure, **request}.items() if text},
+    }
+    if ran:
+        entry["ran"] = ran
+    if values.accept_changes:
+        entry["accept_changes"] = True
+    previous = {"$cond": [{"$isArray": "$history"}, "$history", []]}
+    return {"$slice": [{"$concatArrays": [previous, [entry]]}, -MAX_HISTORY]}
+
+
+def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401, PLR0911 - an aggregation expression
+    deadline = {"$add": [NOW, int(values.duration.total_seconds() * 1000)]}
+    match edge.not_before:
+        case NotBefore.KEEP:
+            return None
+        case NotBefore.NOW:
+            kept = {"$cond": [{"$eq": ["$error_class", RESTORED]}, "$not_before", NOW]}
+            if values.from_start or values.failed_steps:  # The step that a restored task waited in is forgotten.
+                kept = {"$cond": ["$waits_for", NOW, kept]}
+            return {"$max": [kept, NOW]} if edge is REPLAY else NOW
+        case NotBefore.AT_LEAST_NOW:
+            return {"$max": ["$not_before", NOW]}
+        case NotBefore.DUE_AT:
+            # An effect claimed by an older version may lack due_at. It then waits for its lease to expire.
+            return {"$ifNull": ["$due_at", "$not_before"]}
+        case NotBefore.DELAY if edge is RETRY and values.duration < timedelta(0):
+            # A crash keeps the effect's place in its queue, however long this write takes to arrive.
+            return {"$cond": ["$revoked", NOW, {"$ifNull": ["$due_at", deadline]}]}
+        case NotBefore.DELAY:
+            return {"$cond": ["$revoked", NOW, deadline]}
+        case NotBefore.WAIT:
+            return _end_of_wait(values.wait)
+        case NotBefore.LEASE:
+            # A renewal never shortens a lease.
+            return deadline if edge.fence is Fence.MINT else {"$max": ["$not_before", deadline]}
+
+
+def _end_of_wait(wait: Wait | None) -> dict[str, Any]:
+    """The task is due at once if it was revoked, or has received something, during the run that began the wait."""
+    if wait is None:
+        raise InvariantError("a suspension without a wait")
+    return {"$cond": [{"$or": ["$revoked", {"$gt": ["$received", wait.received]}]}, NOW, wait.until]}
+
+
+def _plus_one(field: str, unreadable: int = 0) -> dict[str, Any]:
+    """Increment a counter. A non-numeric value is reset so that it does not fail the whole batch."""
+    return {"$add": [{"$cond": [{"$isNumber": f"${field}"}, f"${field}", unreadable]}, 1]}
+
+
+def before_now(duration: timedelta) -> dict[str, Any]:
+    """Return an expression for the server time minus `duration`."""
+    return {"$subtract": [NOW, int(duration.total_seconds() * 1_000)]}

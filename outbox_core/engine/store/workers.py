@@ -1,0 +1,103 @@
+"""Workers' reports on MongoDB."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.payload import stored_text
+from outbox_core.engine.keys.staged import EVENTS_KEY
+from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.workers import CODE_FIELDS, SILENT_AFTER
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.transitions_codec import NOW
+from outbox_core.engine.store.workers_codec import WORKERS, decode_workers, report_update
+from outbox_core.errors import AccessDeniedError, TransientError
+from outbox_core.stores.mongo.client import TOLERANT, estimated_now
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from pymongo.database import Database
+
+    from outbox_core.common.system import Clock
+    from outbox_core.engine.model.workers import Worker, WorkerReport
+
+_ANSWER_KEPT_S = 5.0
+_SAMPLES = (3, 1_000)
+"""How many of the newest effects are read to find calls. The larger sample is for when the smaller has only events."""
+
+
+class MongoWorkers:
+    """A `WorkerStore` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
+        self._clock = clock
+        self._may_stage = True
+        self._checked_at = -math.inf
+        self._database = database
+        self._workers = database.get_collection(WORKERS, codec_options=TOLERANT)
+        self._last: WorkerReport | None = None
+        self._recent: Sequence[Worker] = ()
+        self._recent_at = -math.inf
+
+    def record(self, report: WorkerReport) -> None:
+        own = {"_id": report.worker_id}
+        last, self._last = self._last, None
+        has_same_code = all(getattr(last, name, None) == getattr(report, name) for name in ("worker_id", *CODE_FIELDS))
+        with translated():
+            if not (has_same_code and self._workers.update_one(own, report_update(report, CODE_FIELDS)).matched_count):
+                self._workers.update_one(own, report_update(report), upsert=True)
+        self._last = report
+
+    def all(self, without: Collection[str] = ()) -> Sequence[Worker]:
+        stages: list[dict[str, Any]] = [{"$unset": list(without)}] if without else []
+        with translated():
+            documents = list(self._workers.aggregate([*stages, {"$set": {"now": NOW}}]))
+        return decode_workers(documents, documents[0]["now"]) if documents else []
+
+    def recent(self) -> Sequence[Worker]:
+        if self._clock.monotonic() - self._recent_at >= _ANSWER_KEPT_S:
+            with suppress(AccessDeniedError):
+                self._recent = self.all(without={*CODE_FIELDS} - {"tasks", "keyed"})
+            self._recent_at = self._clock.monotonic()
+        return self._recent
+
+    def default_queues(self) -> frozenset[str]:
+        reported = []
+        with suppress(AccessDeniedError), translated():
+            reported = self._workers.distinct("default_queue", {})
+        names = frozenset(name for name in reported if name and isinstance(name, str))
+        return names or self._default_queues_of_senders()
+
+    def _default_queues_of_senders(self) -> frozenset[str]:
+        """A sender that has not used its default queue may not have set it, so the others are preferred."""
+        calls = next(filter(None, map(self._newest_calls, _SAMPLES)), [])
+        pairs = {(broker_queue(stored_text(call, "queue")), stored_text(call, "default_queue")) for call in calls}
+        named = frozenset(default for _queue, default in pairs if default)
+        return frozenset(queue for queue in named if (queue, queue) in pairs) or named
+
+    def _newest_calls(self, sample: int) -> list[dict[str, Any]]:
+        stages: list[dict[str, Any]] = [
+            {"$limit": sample},
+            {"$match": {"kind": TASK, "ordering_key": {"$ne": EVENTS_KEY.name}}},
+            {"$project": {"queue": 1, "default_queue": 1}},
+        ]
+        effects = self._database.get_collection(EFFECTS, codec_options=TOLERANT)
+        with translated():
+            return list(effects.aggregate(stages, hint={"$natural": -1}, batchSize=sample + 1))
+
+    def may_stage(self) -> bool:
+        if self._clock.monotonic() - self._checked_at >= _ANSWER_KEPT_S:
+            with suppress(TransientError):  # A role may lack the collection, and the next write reports an outage.
+                self._may_stage = not self._has_earlier_release()
+            self._checked_at = self._clock.monotonic()
+        return self._may_stage
+
+    def _has_earlier_release(self) -> bool:
+        live = {"seen_at": {"$gt": estimated_now(self._database) - SILENT_AFTER}, "stopped": {"$ne": True}}
+        with translated():
+            return self._workers.find_one({**live, "relays_staged": {"$ne": True}}, ["_id"]) is not None

@@ -1,0 +1,113 @@
+"""The stored form of workers' reports."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.engine.limits.limiters_codec import decode_quota
+from outbox_core.engine.model.workers import SILENT_AFTER, Peer, Worker
+from outbox_core.engine.store.transitions_codec import NOW
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping
+
+    from outbox_core.engine.limits.quotas import Quota
+    from outbox_core.engine.model.workers import WorkerReport
+
+WORKERS = "workers"
+
+
+def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list[dict[str, Any]]:
+    """Return the update that stores a report in the document with its `worker_id`."""
+    listed = ("queues", "tasks", "topics", "schedules", "unique", "keyed", "bots")
+    lists = {name: list(getattr(report, name)) for name in listed}
+    lists["parameters"] = [[bot_id, *names] for bot_id, names in report.parameters.items()]
+    lists["limits"] = [{"task": bot_id, **asdict(quota)} for bot_id, quota in report.limits.items()]
+    lists["batches"] = [[bot_id, *batch] for bot_id, batch in report.batches.items()]
+    lists["retentions"] = [[bot_id, keep.total_seconds()] for bot_id, keep in report.retentions.items()]
+    values = asdict(report) | lists
+    fields = {name: {"$literal": value} for name, value in values.items() if name not in {"worker_id", *unchanged}}
+    fields["relays_staged"] = {"$literal": True}
+    return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
+
+
+def decode_workers(documents: Iterable[Mapping[str, Any]], now: datetime) -> list[Worker]:
+    """Decode and sort the documents that have valid times."""
+    dated = [one for one in documents if all(isinstance(one.get(at), datetime) for at in ("started_at", "seen_at"))]
+    return sorted((_decode(one, now) for one in dated), key=lambda worker: (worker.name, worker.started_at))
+
+
+def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
+    stopped = document.get("stopped") is True
+    return Worker(
+        worker_id=str(document["_id"]),
+        name=stored_text(document, "name"),
+        queues=_names(document.get("queues")),
+        default_queue=stored_text(document, "default_queue"),
+        tasks=_names(document.get("tasks")),
+        pool=stored_text(document, "pool"),
+        concurrency=stored_count(document, "concurrency"),
+        running=stored_count(document, "running"),
+        ordinary=stored_count(document, "ordinary"),
+        stopped=stopped,
+        topics=_names(document.get("topics")),
+        full=document.get("full") is True,
+        app=stored_text(document, "app"),
+        periodic=document.get("periodic") is True,
+        schedules=_names(document.get("schedules")),
+        limits=_limits(document.get("limits")),
+        batches=_batches(document.get("batches")),
+        declared=None if document.get("declared") is None else _names(document["declared"]),
+        app_name=stored_text(document, "app_name"),
+        broker=stored_text(document, "broker"),
+        unique=_names(document.get("unique")),
+        keyed=_names(document.get("keyed")),
+        parameters=_parameters(document.get("parameters")),
+        retentions=_retentions(document.get("retentions")),
+        bots=_names(document.get("bots")),
+        url_database=stored_text(document, "url_database"),
+        backends=None if document.get("backends") is None else _names(document["backends"]),
+        with_lasting_results=_names(document.get("with_lasting_results")),
+        postgres=None if document.get("postgres") is None else stored_text(document, "postgres"),
+        started_at=document["started_at"],
+        seen_at=document["seen_at"],
+        alive=not stopped and now - document["seen_at"] < SILENT_AFTER,
+    )
+
+
+def decode_peer(document: Mapping[str, Any]) -> Peer:
+    """Decode the fields by which workers divide new work. A worker of an earlier release has no topics."""
+    topics = frozenset(_names(document.get("topics")))
+    return Peer(str(document["_id"]), topics, document.get("full") is True, stored_count(document, "concurrency"))
+
+
+def _limits(stored: object) -> dict[str, Quota]:
+    entries = [one for one in stored if isinstance(one, dict)] if isinstance(stored, list) else []
+    return {stored_text(one, "task"): quota for one in entries if (quota := decode_quota(one))}
+
+
+def _batches(stored: object) -> dict[str, tuple[int, float]]:
+    return {name: (max(1, size), wait_s) for name, size, wait_s in _entries(stored, str, int, float)}
+
+
+def _retentions(stored: object) -> dict[str, timedelta]:
+    pairs = _entries(stored, str, float)
+    return {name: timedelta(seconds=keep_s) for name, keep_s in pairs if 0 <= keep_s < timedelta.max.total_seconds()}
+
+
+def _entries(stored: object, *types: type) -> list[list[Any]]:
+    """Return the entries of a list whose values have these types."""
+    entries = [one for one in stored if isinstance(one, list)] if isinstance(stored, list) else []
+    return [one for one in entries if tuple(map(type, one)) == types]
+
+
+def _parameters(stored: object) -> dict[str, tuple[str, ...]]:
+    entries = map(_names, stored) if isinstance(stored, list) else ()
+    return {one[0]: one[1:] for one in entries if one}
+
+
+def _names(stored: object) -> tuple[str, ...]:
+    return tuple(name for name in stored if isinstance(name, str)) if isinstance(stored, list) else ()

@@ -1,0 +1,1 @@
+"""The records of chords and steps, which commit together with a task's outcome."""

@@ -1,0 +1,163 @@
+"""The calls that tell others of a task that ended without running: its chords, and the tasks that it waits for."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import OWN_TASKS
+from outbox_core.engine.model.effect import NewTask, Origin
+from outbox_core.engine.model.outcomes import RAISED, DropReason
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.workflows.chords import END, ChordMember, ChordStarted, MemberAdded, Part, failed_parts
+from outbox_core.engine.workflows.steps import plain_message
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.common.system import Entropy
+    from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.outcomes import Settlement
+    from outbox_core.engine.model.stored import StoredEffect
+
+REVOKE_CHILDREN = "outbox.revoke"
+STORE_REVOKED = "outbox.store_revoked"
+END_REPLACED = "outbox.end_replaced"
+CLOSE_REPLACED = "outbox.close_replaced"
+STORE_RESULT = "outbox.store_result"
+WRITE_RESULT = "outbox.write_result"
+FORGET_RESULTS = "outbox.forget_results"
+
+REFUSED_OUTCOME = "the outcome cannot be stored"
+"""Begins the error of a task whose outcome MongoDB can never accept."""
+
+_REPORTING = frozenset({REVOKE_CHILDREN, END_REPLACED, CLOSE_REPLACED, STORE_REVOKED, STORE_RESULT})
+_WITHOUT_PART = frozenset({DropReason.REVOKED, DropReason.EXPIRED, DropReason.IGNORED})
+
+
+def calls_after_outcome(
+    entropy: Entropy, effect: Effect, settled: Settlement, follow_ons: Sequence[NewTask]
+) -> list[NewTask]:
+    """Return the calls for a claimed task that was revoked, expired, raised Ignore or could not be run."""
+    call = effect.call
+    if call is None or not (call.members or call.workflow or call.continues):
+        return []
+    if settled.edge.target is not State.FAILED and settled.outcome not in {*_WITHOUT_PART, RAISED}:
+        return []
+    parts = [task.chord_write for task in follow_ons if isinstance(task.chord_write, Part)]
+    reported = {(part.chord_id, part.task_id) for part in parts}
+    members = [member for member in call.members if member not in reported]
+    calls = failed_parts(entropy, effect.tenant_id, effect.queue, members, settled.error or settled.outcome)
+    if settled.outcome in _WITHOUT_PART:
+        calls += _own_call(END_REPLACED, entropy, effect.tenant_id, effect.queue, call.continues)
+    if settled.outcome == RAISED:
+        calls += _own_call(CLOSE_REPLACED, entropy, effect.tenant_id, effect.queue, call.continues)
+    if call.workflow and settled.outcome == DropReason.REVOKED:
+        children = [
+            task_id for step in call.workflow.steps.values() if not step.has_result for task_id in step.children
+        ]
+        calls += revoking(entropy, effect.tenant_id, effect.queue, children)
+    return calls
+
+
+def failing_after_run(entropy: Entropy, effect: Effect, error: str) -> list[NewTask]:
+    """Return the call that runs the error links, and fails the later steps, of a task that fails after its run."""
+    if effect.call is not None and effect.name == END:
+        return _failing_body(entropy, effect, effect.call.message, error)
+    if effect.call is None or OWN_TASKS.match(effect.name):
+        return []
+    own = NewTask(
+        tenant_id=effect.tenant_id,
+        task_id=effect.task_id,
+        bot_id=effect.name,
+        message=effect.call.message,
+        queue=effect.queue,
+    )
+    try:
+        return [own.failing_canvas(entropy.token(), error)]
+    except (TypeError, ValueError):  # A damaged message names no other task.
+        return []
+
+
+def _failing_body(entropy: Entropy, end: Effect, message: str, error: str) -> list[NewTask]:
+    """Return the call that fails a chord's body, which the chord's end could not store."""
+    fields = json.loads(message)
+    chord_id, succeeded, *earlier_error = fields["args"]
+    if earlier_error or not succeeded:
+        return []
+    failing = plain_message(chord_id, succeeded, error, headers=fields)
+    return [NewTask(tenant_id=end.tenant_id, task_id=entropy.token(), bot_id=END, message=failing, queue=end.queue)]
+
+
+def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence[NewTask]) -> list[NewTask]:
+    """Return what to store for a run that ended by itself after its task was revoked, so that nothing continues it."""
+    members = list(effect.call.members if effect.call else ())
+    calls = []
+    for task in follow_ons:
+        if isinstance(task.chord_write, Part) and task.chord_write.succeeded:
+            members.append(ChordMember(task.chord_write.chord_id, task.chord_write.task_id))
+        elif not isinstance(task.chord_write, MemberAdded):
+            is_own = task.chord_write is not None or task.bot_id in _REPORTING
+            calls.append(task if is_own else replace(task, revoked=True, unique=None))
+    parts = failed_parts(entropy, effect.tenant_id, effect.queue, dict.fromkeys(members), DropReason.REVOKED.value)
+    return [*calls, *parts]
+
+
+def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: str, reason: str) -> list[NewTask]:
+    """Return the calls, in a stored queue, for a task that an operator cancels or discards."""
+    parts = failed_parts(entropy, task.tenant_id, queue, task.members, reason)
+    return [*parts, *ending_relatives(entropy, task, queue)]
+
+
+def ending_relatives(entropy: Entropy, task: StoredEffect, queue: str) -> list[NewTask]:
+    """Return the calls that end the tasks which a stopped task continues, waits for or was replaced by."""
+    replaced = _own_call(END_REPLACED, entropy, task.tenant_id, queue, task.continues)
+    revoked = revoking(entropy, task.tenant_id, queue, task.dependent_tasks)
+    return [*replaced, *revoked]
+
+
+def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequence[Sequence[str]]) -> NewTask:
+    """Return the call that tells the result backend of cancelled tasks. Operators' tools have no backend."""
+    message = plain_message(*tasks)
+    return NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=STORE_REVOKED, message=message, queue=queue)
+
+
+def replacing_ids(task_id: str, follow_ons: Sequence[NewTask]) -> tuple[str, ...]:
+    """Return the ids in the canvas that replaces a task, if a later task of it will take over the id."""
+    places = [
+        task.chord_write.place if isinstance(task.chord_write, ChordStarted) else task.place for task in follow_ons
+    ]
+    first = [task.task_id for task in follow_ons if task.chord_write is None]
+    later = [one for place in places if place for one in place.later if one[0] != "#"]
+    if task_id in first or task_id not in later:
+        return ()
+    return tuple(one for one in dict.fromkeys([*first, *later]) if one != task_id)
+
+
+def continuing(
+    follow_ons: Sequence[NewTask], replaced_ids: Sequence[str], origin: Origin | None = None
+) -> list[NewTask]:
+    """Tell each call which of these replaced tasks wait for the rest of its chain, and their subscription."""
+    begun = origin._replace(dependent=False, provisional=False) if origin else None
+    calls = []
+    for task in follow_ons:
+        later = task.place.later if task.place else ()
+        continues = tuple(task_id for task_id in replaced_ids if task_id in later)
+        calls.append(replace(task, continues=continues, origin=begun if continues or task.members else None))
+    return calls
+
+
+def revoking(entropy: Entropy, tenant_id: str, queue: str, children: Sequence[str]) -> list[NewTask]:
+    """Return the call that revokes the tasks that depend on one that has ended, if there are any."""
+    return _own_call(REVOKE_CHILDREN, entropy, tenant_id, queue, children)
+
+
+def _own_call(name: str, entropy: Entropy, tenant_id: str, queue: str, task_ids: Sequence[str]) -> list[NewTask]:
+    if not task_ids:
+        return []
+    message = plain_message(*task_ids)
+    return [
+        NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=name, message=message, queue=broker_queue(queue))
+    ]

@@ -1,0 +1,56 @@
+"""The stored form of a task's open wait and patches."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.engine.workflows.paths import OPEN_WAIT
+
+if TYPE_CHECKING:
+    from outbox_core.engine.workflows.paths import OpenWait, PathChange
+
+PATH_FIELDS = (OPEN_WAIT, "patches", "skipped_wait", "unreached")
+
+_IS_CURRENT = {"$eq": [f"${OPEN_WAIT}.claims", {"$ifNull": ["$claims", 0]}]}
+
+HAS_CURRENT_WAIT = {"$expr": _IS_CURRENT}
+WITH_OPEN_WAIT: list[dict[str, Any]] = [{"waits_for": {"$gt": ""}}, HAS_CURRENT_WAIT]
+"""The alternatives that match a task for which `read_open_wait` finds a wait."""
+
+
+def claimed_open_wait(claims: object) -> dict[str, Any]:
+    """Return an expression for the open wait after a claim, which removes `waits_for` and sets these `claims`."""
+    kept = {"$mergeObjects": [f"${OPEN_WAIT}", {"claims": claims}]}
+    copied = {"$cond": ["$waits_for", {"target": "$waits_for", "claims": claims}, "$$REMOVE"]}
+    return {"$cond": [_IS_CURRENT, kept, copied]}
+
+
+def path_values(change: PathChange) -> dict[str, Any]:
+    """Return the values that a change writes. None removes a field."""
+    values: dict[str, Any] = {_patch_field(patch.name): dict(vars(patch)) for patch in change.patches}
+    values |= dict.fromkeys(map(_patch_field, change.forgotten_patches))
+    if change.open_wait is not None:
+        values[OPEN_WAIT] = _wait_document(change.open_wait)
+    elif change.closes_wait:
+        values[OPEN_WAIT] = None
+    if change.skipped_wait:
+        values["skipped_wait"] = change.skipped_wait
+    if change.unreached is not None:
+        values["unreached"] = list(change.unreached) or None
+    return values
+
+
+def path_fields(change: PathChange) -> dict[str, Any]:
+    """Return `path_values` as the fields of a pipeline."""
+    return {name: "$$REMOVE" if value is None else {"$literal": value} for name, value in path_values(change).items()}
+
+
+def _wait_document(wait: OpenWait) -> dict[str, Any]:
+    document = {**vars(wait), "patches": list(wait.patches), "unrecorded": list(wait.unrecorded)}
+    return {name: value for name, value in document.items() if value not in ("", None, [])}
+
+
+def _patch_field(name: str) -> str:
+    """A name may contain characters that a field's name cannot."""
+    return f"patches.{sha256(name.encode()).hexdigest()[:16]}"

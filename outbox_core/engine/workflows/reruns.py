@@ -1,0 +1,112 @@
+"""Run failed tasks again: reopen the chords that wait for them, and find the failed tasks of a step's call."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import cache
+from typing import TYPE_CHECKING
+
+from outbox_core.engine.model.states import State
+from outbox_core.engine.workflows.chords import ChordReopened, check_call
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from outbox_core.common.system import Entropy
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.outcomes import TransitionValues
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.handles import EngineTenant
+    from outbox_core.engine.workflows.chords import ChordMember
+
+
+class Rerun:
+    """Collects, for one transaction, the chords that must wait again. `finish` writes them."""
+
+    def __init__(self, store: EngineTenant, entropy: Entropy, transaction: Transaction) -> None:
+        self._store = store
+        self._entropy = entropy
+        self._transaction = transaction
+        self._head = cache(store.effects.chord_head)
+        self._waiting: dict[str, set[str]] = defaultdict(set)
+        self._queues: dict[str, str] = {}
+        self._seen: set[str] = set()
+        self.queues: set[str] = set()
+        """The stored queues of the tasks that were made due."""
+        self.unstored: set[str] = set()
+        """The ids that `restart` has not found, such as those of a chain's later tasks."""
+        self.found_remaining = False
+        """Whether `restart` has found a task that has not succeeded."""
+
+    def reopen(self, members: Iterable[ChordMember], queue: str) -> None:
+        """Make chords wait for these members, and the chords around them for their bodies."""
+        for chord_id, task_id in members:
+            head = self._head(chord_id)
+            if head is None or head.succeeded or task_id in self._waiting[chord_id]:
+                continue
+            self._waiting[chord_id].add(task_id)
+            self._queues.setdefault(chord_id, queue)
+            self.reopen(head.outer, queue)
+
+    def restart(self, chord_id: str, task_ids: Iterable[str], queue: str, cause: TransitionValues) -> None:
+        """Make a call's chord end once more, after those of its tasks that did not succeed have run again.
+
+        Only an operator's retry includes the tasks that were revoked or cancelled.
+        """
+        self._queues.setdefault(chord_id, queue)
+        wanted = set(task_ids) - self._seen
+        self._seen |= wanted
+        stored = self._store.effects.relatives(sorted(wanted), self._transaction) if wanted else []
+        self.unstored |= wanted.difference(task.task_id for task in stored)
+        failed = []
+        replaced = []
+        for task in stored:
+            if not self._reports_to(task.members, chord_id):
+                continue
+            if task.state != State.DONE or task.has_failed:
+                self.found_remaining = True
+            if task.was_stopped and not cause.operation:
+                continue
+            if task.replaced_by:
+                replaced.append(task)
+            elif task.has_failed:
+                failed.append(task)
+        self._store.effects.rerun(self._transaction, _ids(failed), _ids(replaced), cause)
+        for task in failed:
+            self.queues.add(task.queue)
+            self.reopen(task.members, queue)
+            if task.state == State.DONE:
+                self._restart_calls(task, queue, cause)
+        if replaced:
+            replacements = [task_id for task in replaced for task_id in task.replaced_by]
+            self.restart(chord_id, replacements, queue, cause)
+
+    def _restart_calls(self, task: StoredEffect, queue: str, cause: TransitionValues) -> None:
+        """Restart the calls that a stopped task was waiting for, because they were revoked with it."""
+        for call in task.waiting_calls:
+            if call.chord_id and self._head(call.chord_id):
+                self.restart(call.chord_id, call.children, queue, cause)
+
+    def _reports_to(self, members: Iterable[ChordMember], chord_id: str) -> bool:
+        """A task that only has the id of one of the call's tasks does not."""
+        for member in members:
+            head = self._head(member.chord_id)
+            if member.chord_id == chord_id or (head is not None and self._reports_to(head.outer, chord_id)):
+                return True
+        return False
+
+    def finish(self) -> list[NewTask]:
+        """Reopen the chords, and return the calls that were stored for that."""
+        calls = []
+        for chord_id, queue in self._queues.items():
+            write = ChordReopened(chord_id, self._entropy.token(), tuple(sorted(self._waiting[chord_id])))
+            calls.append(check_call(self._entropy, self._store.tenant_id, queue, write))
+        if calls:
+            self._store.effects.enqueue(calls, self._transaction)
+        self.queues.update(call.queue for call in calls)
+        return calls
+
+
+def _ids(rows: Iterable[StoredEffect]) -> list[str]:
+    return [row.effect_id for row in rows]

@@ -1,0 +1,87 @@
+"""End a `step.call` of one task together with that task's outcome, instead of through its chord's check and end."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, cast
+
+from outbox_core.engine.model.work_kind import WorkKind
+from outbox_core.engine.settle.starting import Startable
+from outbox_core.engine.workflows.chords import Part
+from outbox_core.engine.workflows.steps import MAX_STEP_BYTES, wait_target
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.engine.model.effect import Effect, NewTask, StoredCall
+    from outbox_core.engine.workflows.steps import StoredStep, Workflow
+
+
+@dataclass(frozen=True, slots=True)
+class SuspendedTask:
+    """A pending task with steps. Only the store reads its `document`, to detect any change since this read."""
+
+    effect: Effect
+    workflow: Workflow
+    waits_for: str
+    document: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Resumption:
+    """A caller, and its step with the value of the call."""
+
+    caller: SuspendedTask
+    position: int
+    step: StoredStep
+
+    @property
+    def startable(self) -> Startable:
+        """The caller, which is due once the step is stored."""
+        effect = self.caller.effect
+        return Startable(effect.task_id, WorkKind(effect.tenant_id, effect.queue, effect.bot_id), effect.rank)
+
+    def as_claimed(self, now: datetime) -> Effect:
+        """Return the caller as a claim would read it after the step has been stored."""
+        effect = self.caller.effect
+        call = cast("StoredCall", effect.call)
+        earlier = self.caller.workflow
+        claims = effect.claims + 1
+        workflow = replace(
+            earlier,
+            steps={**earlier.steps, self.position: self.step},
+            received=earlier.received + 1,
+            retries_base=call.retries,
+            open_wait=earlier.open_wait and replace(earlier.open_wait, claims=claims),
+        )
+        return replace(effect, claims=claims, due_at=now, call=replace(call, workflow=workflow))
+
+
+def resuming_call(effect: Effect, follow_ons: Sequence[NewTask]) -> NewTask | None:
+    """Return the follow-on call whose part can resume a caller, if there is one.
+
+    Only a task's first run knows that its chord has no other member, and has not been reopened.
+    """
+    if effect.call is None or effect.claims > 1 or effect.call.workflow or effect.first_created_at:
+        return None
+    match [call for call in follow_ons if call.chord_write]:
+        case [call] if isinstance(call.chord_write, Part) and call.chord_write.caller_id:
+            return call
+        case _:
+            return None
+
+
+def resumption_of(caller: SuspendedTask | None, part: Part, now: datetime) -> Resumption | None:
+    """Return how a part resumes its caller, or None unless that simply waits for it and has room for its value."""
+    steps = caller.workflow.steps if caller else {}
+    position = next((at for at, step in steps.items() if step.chord_id == part.chord_id), None)
+    if caller is None or position is None:
+        return None
+    step = steps[position]
+    is_waiting = caller.waits_for == wait_target(step.kind, step.name) and not step.has_result
+    used = sum(other.size for other in steps.values())
+    if not is_waiting or step.children != (part.task_id,) or used + len(part.value) > MAX_STEP_BYTES:
+        return None
+    at = now.replace(microsecond=now.microsecond // 1_000 * 1_000)  # As it is stored.
+    return Resumption(caller, position, replace(step.with_call_value(part.value), ended_claim="", at=at))

@@ -1,0 +1,31 @@
+"""Log the signals that tasks have ended without reading."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import task_key
+from outbox_core.errors import TransientError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.engine.store.handles import EngineTenant
+    from outbox_core.engine.store.protocols import EffectWriter
+
+_log = logging.getLogger("outbox.slice")
+
+
+def report_unread_signals(store: EngineTenant, task_ids: Sequence[str]) -> None:
+    """Log the signals that these tasks have accepted, and ended without reading."""
+    log_unread(store.effects, [task_key(store.tenant_id, task_id) for task_id in task_ids])
+
+
+def log_unread(effects: EffectWriter, effect_ids: Sequence[str]) -> None:
+    """The same for the tasks of several tenants."""
+    with suppress(TransientError):
+        for task_id, names in effects.unread_signals(effect_ids).items():
+            listed = ", ".join(map(repr, dict.fromkeys(names)))
+            _log.warning("task %s has ended without reading %d of its signals: %.500s", task_id, len(names), listed)

@@ -1,0 +1,33 @@
+"""Add a batch to the events whose data it has, so that their erasure finds its calls; see `causes.py`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import cache, partial
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import split_key
+from outbox_core.engine.model.causes import SOURCE, Caller, batch_source, caused_by
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.engine.model.effect import Effect
+    from outbox_core.store import Stores
+
+
+def batch_caller(stores: Stores, effects: Sequence[Effect], claim_id: str) -> Caller:
+    """Return `current_caller` for a batch."""
+    if len(effects) == 1:
+        return Caller(effects[0].effect_id)
+    batch = batch_source(effects[0].tenant_id, claim_id)
+    return Caller(batch, cache(partial(_record_batch, stores, effects, batch)))
+
+
+def _record_batch(stores: Stores, effects: Sequence[Effect], batch: str) -> None:
+    sources_by_tenant = defaultdict(set)
+    for effect in effects:
+        if source := caused_by(effect).get(SOURCE):
+            sources_by_tenant[split_key(source)[0]].add(source)
+    for tenant_id, sources in sources_by_tenant.items():
+        stores(tenant_id).event_data.add_batch(sources, batch)

@@ -1,1 +1,0 @@
-"""Find due work, claim it for the free processes, and store its outcomes."""

@@ -1,0 +1,119 @@
+"""The thread that completes staged work after its transaction has committed."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from typing import TYPE_CHECKING
+
+from outbox_core.common.limits import MAX_SHARED_TENANTS
+from outbox_core.engine.dispatch.loop import IDLE, POLL_S, Loop
+from outbox_core.engine.dispatch.pacing import Spacing
+from outbox_core.engine.dispatch.peers import EVENTS
+from outbox_core.errors import ContentionError, OutboxError
+from outbox_core.tasks.sending.staged_calls import relay_staged
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.engine.dispatch.peers import Peers
+    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.keys.staged import StagedKey
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Store
+
+_log = logging.getLogger("outbox.relay")
+
+_LEFT_TO_LISTENER_S = 0.25
+"""Events that were not announced to this worker wait this long, because two workers that move them waste numbers."""
+
+_FIRST_BACKOFF_S = 0.02
+
+
+class StagedRelay:
+    """Keys share their commands. One that has failed or has a backlog is served alone, and delays no other."""
+
+    def __init__(self, store: Store, runtime: Runtime, pool: Pool, peers: Peers) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._pool = pool
+        self._peers = peers
+        self._spacing = Spacing(runtime)
+        self._lock = threading.Lock()
+        self._due_at: dict[StagedKey, float] = {}
+        self._backoff_s: dict[StagedKey, float] = {}
+        """The keys that are served alone, each with its wait after the last try."""
+        self.loop = Loop("relaying committed calls and events", self._step, on_demand=True)
+
+    def announce(self, key: StagedKey) -> None:
+        """Note new work that was announced to this worker."""
+        self._add(key, 0.0)
+
+    def note_found(self, key: StagedKey) -> None:
+        """Note work that another worker may be about to complete."""
+        has_listener = not key.unique_key and bool(self._peers.others(EVENTS))
+        self._add(key, _LEFT_TO_LISTENER_S if has_listener else 0.0)
+
+    def _add(self, key: StagedKey, delay_s: float) -> None:
+        due_at = self._runtime.clock.monotonic() + delay_s
+        with self._lock:
+            if key not in self._due_at:
+                self._due_at[key] = due_at
+            elif key not in self._backoff_s:
+                self._due_at[key] = min(due_at, self._due_at[key])
+        self.loop.wake()
+
+    def _step(self) -> float:
+        if self._pool.is_stopping():
+            return POLL_S
+        self._spacing.wait()
+        clock = self._runtime.clock
+        with self._lock:
+            due = [key for key, due_at in self._due_at.items() if due_at <= clock.monotonic()]
+            groups = self._next_groups(due)
+            for group in groups:
+                for key in group:
+                    del self._due_at[key]
+        for group in groups:
+            self._relay(group)
+        self._spacing.note(sum(map(len, groups)))
+        with self._lock:
+            return min(self._due_at.values(), default=IDLE) - clock.monotonic()
+
+    def _next_groups(self, due: Sequence[StagedKey]) -> list[list[StagedKey]]:
+        """Return a group of events, a group of calls and one key that is served alone."""
+        alone = [key for key in due if key in self._backoff_s]
+        shared = [key for key in due if key not in self._backoff_s]
+        events = [key for key in shared if not key.unique_key]
+        calls = [key for key in shared if key.unique_key]
+        return [group for group in (events[:MAX_SHARED_TENANTS], calls[:MAX_SHARED_TENANTS], alone[:1]) if group]
+
+    def _relay(self, keys: Sequence[StagedKey]) -> None:
+        try:
+            more = relay_staged(self._store, self._runtime, keys, is_retry=keys[0] in self._backoff_s)
+        except OutboxError as error:
+            self._report(keys[0], error)
+            for key in keys:
+                self._serve_alone(key, min(POLL_S, max(_FIRST_BACKOFF_S, 2 * self._backoff_s.get(key, 0.0))))
+            return
+        for key in keys:
+            if key in more:
+                self._serve_alone(key, 0.0)
+            else:
+                self._backoff_s.pop(key, None)
+
+    def _serve_alone(self, key: StagedKey, backoff_s: float) -> None:
+        runtime = self._runtime
+        with self._lock:
+            self._backoff_s[key] = backoff_s
+            self._due_at[key] = runtime.clock.monotonic() + backoff_s * runtime.entropy.jitter()
+
+    def _report(self, key: StagedKey, error: OutboxError) -> None:
+        """A conflict is usual, unless it lasts."""
+        if isinstance(error, ContentionError) and self._backoff_s.get(key, 0.0) < POLL_S:
+            return
+        runtime = self._runtime
+        if runtime.log_throttle.is_time(f"staged {type(error).__name__}", runtime.clock.monotonic()):
+            _log.warning(
+                "tenant %s: committed work could not be relayed, and will be retried: %s", key.tenant_id, error
+            )
