@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 _PREFIX = "outbox_core."
-_PACKAGES = ("application", "domain", "embedded", "integrations")
+_PACKAGES = ("application", "domain", "effects", "embedded", "integrations")
 
 MOVED = {
     "api": "outbox",
@@ -35,14 +35,29 @@ MOVED = {
     "domain.limits": "common.limits",
     "domain.observer": "lifecycle.observers",
     "domain.subscription": "events.subscriptions",
+    "effects.batches": "engine.model.batches",
+    "effects.causes": "engine.model.causes",
+    "effects.dead_letters": "admin.dead_letters",
+    "effects.endpoints": "events.endpoints",
+    "effects.model": "engine.model.effect",
+    "effects.pauses": "engine.pauses.scopes",
+    "effects.pausing": "admin.pausing",
+    "effects.quotas": "engine.limits.quotas",
+    "effects.remains": "admin.remains",
+    "effects.settling": "engine.settle.writer",
+    "effects.states": "engine.model.states",
     "embedded": "dev",
     "embedded.postgres": "dev.servers",
     "embedded.programs": "dev.programs",
     "integrations.celery": "tasks.task worker.celery.install",
     "sources.github_lines": "sources.files",
     "sources.lines": "sources.files",
+    "stores.codec.effects": "engine.store.effects_codec",
 }
-"""Each former module, and the modules that now define its names."""
+"""Each former module, and the modules that now define its names.
+
+Some were never documented, but define public classes, whose paths are stored when an argument is pickled.
+"""
 
 RENAMED: dict[str, dict[str, str]] = {
     "domain.explanation": {

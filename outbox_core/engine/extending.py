@@ -13,10 +13,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.model.job import Finished, Job
     from outbox_core.engine.model.outcomes import Outcome, Rerouted
+    from outbox_core.engine.model.polled import Polled
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineGroup, EngineTenants
-    from outbox_core.engine.store.polling import Polled
 
 
 @dataclass(slots=True, kw_only=True)

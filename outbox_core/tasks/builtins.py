@@ -52,16 +52,8 @@ from outbox_core.engine.model.effect import (
 from outbox_core.engine.model.outcomes import CANCELLED, DropReason
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.running import assigned
-from outbox_core.engine.workflows.chords import (
-    CHECK,
-    END,
-    ChordEnded,
-    ChordState,
-    check_call,
-    end_task_id,
-    ending_call,
-    task_ids,
-)
+from outbox_core.engine.workflows.chord_writes import ChordEnded
+from outbox_core.engine.workflows.chords import CHECK, END, ChordState, check_call, end_task_id, ending_call, task_ids
 from outbox_core.engine.workflows.ending import (
     CLOSE_REPLACED,
     END_REPLACED,
@@ -108,7 +100,8 @@ from outbox_core.telemetry.meters import Alarm
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.engine.workflows.chords import Chord, ChordHead, Part, Shape
+    from outbox_core.engine.workflows.chord_writes import Part, Shape
+    from outbox_core.engine.workflows.chords import Chord, ChordHead
     from outbox_core.store import TenantStore
     from outbox_core.tasks.current import CurrentAttempt
     from outbox_core.tasks.running.claimed import ClaimedTask

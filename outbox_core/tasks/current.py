@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.chunks import Chunk
     from outbox_core.engine.model.effect import NewTask
-    from outbox_core.engine.workflows.chords import ChordMember
+    from outbox_core.engine.workflows.chord_writes import ChordMember
     from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
 

@@ -12,6 +12,7 @@ from outbox_core.admin.pause_store import PauseStore
 from outbox_core.engine.model.leases import LeaseStore
 from outbox_core.engine.store.announcing import Announcing
 from outbox_core.engine.store.finding import WorkFinder
+from outbox_core.engine.store.handles import EngineStore
 from outbox_core.engine.store.polling import Polling
 from outbox_core.events.following.store import EventFeed
 from outbox_core.store import Maintenance, ResultStore, Search, Store, TenantGroup
@@ -96,27 +97,27 @@ NAMED_EDGES = {
 """The files that may catch every exception, because they call foreign code or keep a thread running."""
 
 READ_THE_DRIVERS_ERRORS = {
-    "index_builds.py": "a write that times out shows that writes wait, and a user may not see other operations",
-    "schema_changes.py": "a change that did not get its lock in time is repeated",
-    "schema_lease.py": "a lease that cannot be released expires",
-    "relay_session.py": "a session that cannot be killed expires",
-    "errors.py": "the one place that says what is transient",
-    "internals.py": "raises the error on which the driver drops its connections to a server",
-    "inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
-    "group.py": "a bulk error's count of moved cursors: a damaged one does not hold back the others",
-    "engine/settle/writer.py": "as inserts: a run record that a newer claim has written",
-    "engine/settle/combined.py": "a refused statement: separate commands then find out which, and why",
-    "maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
-    "schema.py": "a collection, or a record of a step, that another process made meanwhile",
-    "documents.py": "what does not decode becomes a ValueError, document by document",
-    "metrics.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
-    "admin.py": "a member that changes its state refuses anything; it is asked again until a deadline",
-    "sessions.py": "a refusal to show the default write concern: the transaction is set to majority",
-    "features.py": "a refusal of a command shows what the server lacks",
-    "same_cluster.py": "a refusal of the marker: a user with access to events alone can still append",
-    "write_probe.py": "the error of a trial write says why MongoDB refuses writes",
+    "stores/mongo/index_builds.py": "a timeout shows that writes wait, and a user may not see other operations",
+    "stores/mongo/schema_changes.py": "a change that did not get its lock in time is repeated",
+    "stores/mongo/schema_lease.py": "a lease that cannot be released expires",
+    "stores/mongo/relay_session.py": "a session that cannot be killed expires",
+    "stores/mongo/errors.py": "the one place that says what is transient",
+    "stores/mongo/internals.py": "raises the error on which the driver drops its connections to a server",
+    "stores/mongo/inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
+    "stores/mongo/group.py": "a bulk error's count of moved cursors: a damaged one does not hold back the others",
+    "stores/mongo/engine/settle/writer.py": "as inserts: a run record that a newer claim has written",
+    "stores/mongo/engine/settle/combined.py": "a refused statement: separate commands then find out which, and why",
+    "stores/mongo/maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
+    "stores/mongo/schema.py": "a collection, or a record of a step, that another process made meanwhile",
+    "stores/mongo/documents.py": "what does not decode becomes a ValueError, document by document",
+    "stores/mongo/metrics.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
+    "stores/mongo/admin.py": "a member that changes its state refuses anything; it is asked again until a deadline",
+    "stores/mongo/sessions.py": "a refusal to show the default write concern: the transaction is set to majority",
+    "stores/mongo/features.py": "a refusal of a command shows what the server lacks",
+    "stores/mongo/same_cluster.py": "a refusal of the marker: a user with access to events alone can still append",
+    "stores/mongo/write_probe.py": "the error of a trial write says why MongoDB refuses writes",
 }
-"""Modules of stores/mongo that name an error of pymongo or bson, and what for."""
+"""The modules that name an error of pymongo or bson, and what for."""
 
 
 def handlers_of_anything(tree: ast.AST) -> Iterator[ast.ExceptHandler | ast.Call]:
@@ -180,12 +181,12 @@ def test_the_drivers_errors_are_named_only_where_a_reason_is_given() -> None:
     }
     # The stand-in for the driver raises them.
     stand_in = {f"outbox_core/stores/memory/{name}.py" for name in ("collection", "database", "driver")}
-    assert naming == {f"outbox_core/stores/mongo/{name}" for name in READ_THE_DRIVERS_ERRORS} | stand_in
+    assert naming == {f"outbox_core/{name}" for name in READ_THE_DRIVERS_ERRORS} | stand_in
 
 
 @pytest.mark.promise("L21")
 def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
-    assert [name for name in vars(Store) if not name.startswith("_")] == [
+    assert {name for name in (*vars(Store), *vars(EngineStore)) if not name.startswith("_")} == {
         "maintenance",
         "metrics",
         "pauses",
@@ -205,7 +206,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "parameters",
         "tenant",
         "group",
-    ]
+    }
     # Only the tenants that are named.
     assert port_methods(TenantGroup) == ("read", "commit", "add_cursors", "clear_undrained", "launches", "pauses")
     assert set(port_methods(MetricsStore)) == {

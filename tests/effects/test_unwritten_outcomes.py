@@ -16,7 +16,8 @@ from outbox_core.engine.run.jobs import new_job
 from outbox_core.engine.settle import unwritten
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.store import claiming
-from outbox_core.engine.workflows.chords import Part, check_call
+from outbox_core.engine.workflows.chord_writes import Part
+from outbox_core.engine.workflows.chords import check_call
 from outbox_core.errors import WriteConflictError
 from tests.harness.base import ACME, OTHER
 from tests.harness.faults import Fault, FaultyStore, When

@@ -20,7 +20,7 @@ from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.states import State
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
-from outbox_core.engine.workflows.chords import ChordStarted
+from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.errors import OutboxError
 from outbox_core.lifecycle.consumers import Start
 from outbox_core.lifecycle.observers import Observer

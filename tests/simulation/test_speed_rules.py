@@ -18,7 +18,9 @@ from tests.tiers import seeds
 
 pytestmark = [pytest.mark.promise("E51"), pytest.mark.timeout(900)]
 
-DISPATCH = "outbox_core.worker.dispatch."
+DISPATCH = "outbox_core.engine.dispatch."
+DRAINING = "outbox_core.worker.draining."
+SETTLE = "outbox_core.engine.settle."
 TIMINGS = "outbox_core.engine.dispatch.timings."
 MEAN, LONGEST, COMMANDS, ANNOUNCEMENTS, WAKEUPS, POLLS = Figures._fields
 LEAST_LOSS = 1.1
@@ -184,10 +186,10 @@ RULES = {
     "batch-gap": Rule(TIMINGS + "NEW_CALLS_GAP_S", 0.001, load(Calls(60, per_second=50, kind="batch")), COMMANDS),
     "stored-as-claimed": Rule(DISPATCH + "claimer.Claimer.take_room", returning(0), CHAINS, MEAN),
     # Events
-    "call-in-drain": Rule(DISPATCH + "direct.launch_in_drain", returning(), EVENTS, MEAN),
+    "call-in-drain": Rule(DRAINING + "direct.launch_in_drain", returning(), EVENTS, MEAN),
     "grouped-drains": Rule("outbox_core.engine.dispatch.pacing.Spacing.wait", returning(), MANY_EVENTS, COMMANDS),
     "several-drainers": Rule(
-        DISPATCH + "drainer._MAX_DRAINERS",
+        DRAINING + "drainer._MAX_DRAINERS",
         1,
         load(
             Calls(200, per_second=150, kind="event", tenants=100), workers=4, processes=16, round_trip_ms=20, idle_s=3
@@ -202,22 +204,22 @@ RULES = {
     ),
     # Outcomes
     "relaxed-gap": Rule(
-        DISPATCH + "settler._RELAXED_INTERVALS", 1, load(Calls(60, 0.5, per_second=50), processes=32), COMMANDS
+        SETTLE + "settler._RELAXED_INTERVALS", 1, load(Calls(60, 0.5, per_second=50), processes=32), COMMANDS
     ),
     "wait-for-other-jobs": Rule(
-        DISPATCH + "settler.Settler._relaxed_gap_s",
+        SETTLE + "settler.Settler._relaxed_gap_s",
         lambda settler: 4 * settler._interval_s,
         load(*[Calls(3, 0.1, after_s=0.5)] * 8),
         COMMANDS,
     ),
     "chord-members": Rule(
-        DISPATCH + "settler.Settler._holds_other_member",
+        SETTLE + "settler.Settler._holds_other_member",
         returning(False),
         load(Calls(3, 0.1, 1, "chord"), round_trip_ms=4),
         COMMANDS,
     ),
     "no-gap-before-follow-ons": Rule(
-        DISPATCH + "settler.Settler._write_after", with_a_gap, load(Calls(3, 0.001, 1, "chain"), round_trip_ms=1), MEAN
+        SETTLE + "settler.Settler._write_after", with_a_gap, load(Calls(3, 0.001, 1, "chain"), round_trip_ms=1), MEAN
     ),
     "combined-write": Rule(
         "outbox_core.engine.settle.combined.CombinedCommit.is_possible", returning(False), CHAINS, MEAN

@@ -8,7 +8,7 @@ import pytest
 from outbox_core.engine.keys.named import Named
 from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.model.flow import OrderingKey
-from outbox_core.engine.workflows.chords import ChordMember, ChordStarted, MemberAdded
+from outbox_core.engine.workflows.chord_writes import ChordMember, ChordStarted, MemberAdded
 from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.steps import Signal
 from outbox_core.errors import DefinitiveError

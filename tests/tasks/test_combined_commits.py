@@ -240,7 +240,7 @@ def test_the_chord_resumes_the_caller_of_any_other_task(flows, commits, how):
 
 def test_a_value_for_which_the_steps_have_no_room_fails_the_call(timed, monkeypatch):
     for module in ("resuming", "steps"):
-        monkeypatch.setattr(f"outbox_core.effects.{module}.MAX_STEP_BYTES", 2_000)
+        monkeypatch.setattr(f"outbox_core.engine.workflows.{module}.MAX_STEP_BYTES", 2_000)
     result = caller_of(timed, timed.value.si("x" * 3_000))
     timed.work()
     assert state(timed, result.id) == "failed"

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.keys.staged import StagedKey
     from outbox_core.engine.keys.unblocker import Unblocker
     from outbox_core.engine.model.hints import Hints
+    from outbox_core.engine.model.polled import Polled, Waiting
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.announcing import Announcing, Inserted
-    from outbox_core.engine.store.polling import Polled, Waiting
 
 
 class InsertHints:
@@ -40,7 +40,7 @@ class InsertHints:
         self._hints = hints
         self._on_stored = on_stored
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - any method of `Hints`
         return getattr(self._hints, name)
 
     def due(self, effect: DueEffect) -> None:

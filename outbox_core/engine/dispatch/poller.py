@@ -20,10 +20,11 @@ if TYPE_CHECKING:
     from outbox_core.engine.dispatch.peers import Peers
     from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.dispatch.standby import Standby
+    from outbox_core.engine.model.polled import Polled, Waiting
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineStore
-    from outbox_core.engine.store.polling import Polled, Polling, Waiting
+    from outbox_core.engine.store.polling import Polling
 
 HORIZON = timedelta(seconds=timings.HORIZON_S)
 

@@ -11,9 +11,9 @@ from outbox_core.engine.model.hints import unblock
 if TYPE_CHECKING:
     from outbox_core.engine.dispatch.peers import Peers
     from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.model.polled import Polled
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineStore
-    from outbox_core.engine.store.polling import Polled
 
 
 class Unblocker:

@@ -13,9 +13,9 @@ from outbox_core.engine.store.polling import LimitReads
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
+    from outbox_core.engine.model.polled import Polled, Waiting
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineStore
-    from outbox_core.engine.store.polling import Polled, Waiting
 
 
 class ClosedQueues:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.chunks import Chunk
     from outbox_core.engine.model.flow import OrderingKey, Placement
     from outbox_core.engine.model.states import Edge
-    from outbox_core.engine.workflows.chords import ChordMember, ChordWrite
+    from outbox_core.engine.workflows.chord_writes import ChordMember, ChordWrite
     from outbox_core.engine.workflows.places import Place
     from outbox_core.engine.workflows.steps import Workflow
 

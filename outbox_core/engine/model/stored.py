@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id, task_key
 from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
@@ -25,10 +25,13 @@ from outbox_core.engine.model.outcomes import (
 from outbox_core.engine.model.repeats import REPEAT
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored_entries import HistoryEntry, RunTimes, SignalEntry, StepEntry, read_run_times
-from outbox_core.engine.workflows.chords import ChordMember, stored_members
+from outbox_core.engine.workflows.chords import stored_members
 from outbox_core.engine.workflows.paths import OpenWait, read_open_wait
 from outbox_core.engine.workflows.places import Place, stored_place
 from outbox_core.engine.workflows.steps import StepKind
+
+if TYPE_CHECKING:
+    from outbox_core.engine.workflows.chord_writes import ChordMember
 
 NEVER_DUE = timedelta(days=90 * 365)
 """A wait without a timeout is stored as due in 100 years. A due time further ahead than this is not shown."""

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.settle.starting import startable_calls
-from outbox_core.engine.workflows.chords import ChordEnded, with_deferred_checks, without_needless_checks
+from outbox_core.engine.workflows.chord_writes import ChordEnded
+from outbox_core.engine.workflows.chords import with_deferred_checks, without_needless_checks
 from outbox_core.engine.workflows.resuming import resuming_call, resumption_of
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.job import Finished
     from outbox_core.engine.settle.starting import Starting
     from outbox_core.engine.store.protocols import Claims, EffectWriter
-    from outbox_core.engine.workflows.chords import Part
+    from outbox_core.engine.workflows.chord_writes import Part
     from outbox_core.engine.workflows.resuming import Resumption
 
 StartReading: TypeAlias = "Callable[[Callable[[], Any]], Callable[[], Any]]"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.engine.settle.write_queue import Write
-from outbox_core.engine.workflows.chords import ChordStarted, Part
+from outbox_core.engine.workflows.chord_writes import ChordStarted, Part
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

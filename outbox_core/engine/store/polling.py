@@ -17,6 +17,7 @@ from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.limits.limiters_codec import LIMITERS, version_stages
 from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.polled import DueSchedule, Polled, Waiting
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue, limited_queue, queue_prefixes
 from outbox_core.engine.model.workers import PEER_FOR
@@ -34,9 +35,6 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from pymongo.database import Database
-
-    from outbox_core.engine.model.workers import Peer
-    from outbox_core.engine.pauses.scopes import Scope
 
     Stages = list[dict[str, Any]]
 
@@ -57,28 +55,6 @@ _DEFAULT_QUEUE = {"$not": {"$gt": ""}}
 """A comparison with null would make the server fetch every document."""
 
 
-@dataclass(frozen=True, slots=True)
-class Waiting:
-    """A tenant has a pending effect in a stored queue. It is due at `not_before`, which is in `delay_s` seconds.
-
-    In a backlog, the time may be unknown. The delay is then minus infinity.
-    """
-
-    queue: str
-    tenant_id: str
-    not_before: datetime
-    delay_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class DueSchedule:
-    """A task's schedule that is due in `delay_s` seconds."""
-
-    key: str
-    is_entry: bool
-    delay_s: float
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitReads:
     """What a poll reads of limits. The `closed` stored queues stay out of its sample.
@@ -94,33 +70,6 @@ class LimitReads:
 
 
 _NO_LIMIT_READS = LimitReads()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Polled:
-    """The result of a poll.
-
-    `waiting` is a sample. If it is complete only up to a stored queue, `cut_at` names that queue. `undrained` and
-    `blocked` hold up to SAMPLE tenants with new events and changed ordering keys, and whether no worker seems to be
-    handling them. `ticks` holds the time until each tick is due. If `pause_is_over`, a pause must be lifted.
-    `schedules` has the first one that was set at run time, and a sample of the app's entries. The last three fields
-    answer the `LimitReads`.
-    """
-
-    waiting: Sequence[Waiting]
-    cut_at: str | None
-    pauses: Sequence[Scope]
-    peers: Sequence[Peer]
-    undrained: Mapping[str, bool]
-    blocked: Mapping[str, bool]
-    ticks: Mapping[str, timedelta]
-    pause_is_over: bool = False
-    last_revoked_at: datetime = EPOCH
-    has_recent_revocation: bool = False
-    schedules: Sequence[DueSchedule] = ()
-    searched: Sequence[Waiting] = ()
-    joining_batches: Sequence[Waiting] = ()
-    controls: int | None = None
 
 
 class Polling:

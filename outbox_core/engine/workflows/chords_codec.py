@@ -8,18 +8,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.engine.model.chunks import is_large
-from outbox_core.engine.workflows.chords import (
-    Chord,
+from outbox_core.engine.workflows.chord_writes import (
     ChordEnded,
-    ChordHead,
     ChordKept,
     ChordReopened,
     ChordStarted,
     MemberAdded,
     Part,
-    stored_members,
-    task_ids,
 )
+from outbox_core.engine.workflows.chords import Chord, ChordHead, stored_members, task_ids
 from outbox_core.engine.workflows.places import stored_place
 from outbox_core.errors import DefinitiveError
 from outbox_core.stores.codec.base import chunk_fields
@@ -28,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.engine.workflows.chords import ChordWrite
+    from outbox_core.engine.workflows.chord_writes import ChordWrite
 
 CHORDS = "chords"
 

@@ -11,7 +11,8 @@ from outbox_core.engine.model.effect import NewTask, Origin
 from outbox_core.engine.model.outcomes import RAISED, DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
-from outbox_core.engine.workflows.chords import END, ChordMember, ChordStarted, MemberAdded, Part, failed_parts
+from outbox_core.engine.workflows.chord_writes import ChordMember, ChordStarted, MemberAdded, Part
+from outbox_core.engine.workflows.chords import END, failed_parts
 from outbox_core.engine.workflows.steps import plain_message
 
 if TYPE_CHECKING:

@@ -7,7 +7,8 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.states import State
-from outbox_core.engine.workflows.chords import ChordReopened, check_call
+from outbox_core.engine.workflows.chord_writes import ChordReopened
+from outbox_core.engine.workflows.chords import check_call
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import TransitionValues
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.handles import EngineTenant
-    from outbox_core.engine.workflows.chords import ChordMember
+    from outbox_core.engine.workflows.chord_writes import ChordMember
 
 
 class Rerun:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.engine.model.work_kind import WorkKind
 from outbox_core.engine.settle.starting import Startable
-from outbox_core.engine.workflows.chords import Part
+from outbox_core.engine.workflows.chord_writes import Part
 from outbox_core.engine.workflows.steps import MAX_STEP_BYTES, wait_target
 
 if TYPE_CHECKING:

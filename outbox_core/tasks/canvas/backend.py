@@ -20,7 +20,8 @@ from outbox_core.common.ids import as_id, is_built_in, require_event_id, require
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.stored_queues import broker_queue, large_queue, moved_queue
 from outbox_core.engine.run.running import current_tenant
-from outbox_core.engine.workflows.chords import ChordStarted, MemberAdded, Part, check_call, task_ids
+from outbox_core.engine.workflows.chord_writes import ChordStarted, MemberAdded, Part
+from outbox_core.engine.workflows.chords import check_call, task_ids
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.awaiting import replies_by_message
 from outbox_core.tasks.canvas.collecting import canvas_of, store_calls
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.chunks import Encoded
     from outbox_core.engine.model.effect import NewTask
-    from outbox_core.engine.workflows.chords import ChordWrite, Shape
+    from outbox_core.engine.workflows.chord_writes import ChordWrite, Shape
 
 EXACT_ERROR = "outbox_error"
 """The key of a failed part that keeps the exception's class and attributes, which Celery's form can lose."""

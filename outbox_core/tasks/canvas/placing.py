@@ -7,7 +7,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_event_id
-from outbox_core.engine.workflows.chords import END, ChordStarted, task_ids
+from outbox_core.engine.workflows.chord_writes import ChordStarted
+from outbox_core.engine.workflows.chords import END, task_ids
 from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold
 from outbox_core.tasks.canvas.signatures import task_of

@@ -9,7 +9,7 @@ from celery.utils.functional import maybe_list
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
-from outbox_core.engine.workflows.chords import ChordMember
+from outbox_core.engine.workflows.chord_writes import ChordMember
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.internals import is_unread_generator
 from outbox_core.tasks.task import is_durable

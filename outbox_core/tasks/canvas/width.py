@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.engine.workflows.chords import ChordStarted, task_ids
+from outbox_core.engine.workflows.chord_writes import ChordStarted
+from outbox_core.engine.workflows.chords import task_ids
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.plans import inside, unfold
 

@@ -28,7 +28,8 @@ from outbox_core.engine.model.outcomes import (
 )
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.running import assigned, current_transaction
-from outbox_core.engine.workflows.chords import ChordKept, check_call
+from outbox_core.engine.workflows.chord_writes import ChordKept
+from outbox_core.engine.workflows.chords import check_call
 from outbox_core.engine.workflows.ending import continuing, replacing_ids
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.canvas.batches import in_batches

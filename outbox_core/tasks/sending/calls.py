@@ -32,7 +32,7 @@ from outbox_core.tasks.task import is_durable, outbox_of
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from outbox_core.engine.workflows.chords import ChordMember
+    from outbox_core.engine.workflows.chord_writes import ChordMember
     from outbox_core.tasks.task import DurableTask
 
 _REQUEST_FIELDS = {

@@ -14,7 +14,7 @@ from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.hints import hint_tasks, hint_when
 from outbox_core.engine.run.batch_writes import note_batch_write
 from outbox_core.engine.run.running import current_transaction
-from outbox_core.engine.workflows.chords import ChordStarted
+from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import (
     TransientError,

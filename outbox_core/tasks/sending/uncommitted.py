@@ -7,7 +7,7 @@ from collections import OrderedDict, deque
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.engine.workflows.chords import ChordStarted
+from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:

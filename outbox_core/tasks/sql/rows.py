@@ -18,7 +18,7 @@ from outbox_core.engine.model.chunks import Chunk, distinct, is_large, packed, s
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.stored_queues import broker_queue, large_queue
-from outbox_core.engine.workflows.chords import ChordMember, ChordStarted, MemberAdded
+from outbox_core.engine.workflows.chord_writes import ChordMember, ChordStarted, MemberAdded
 from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.steps import Signal, plain_message, require_name
 from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantError
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
-    from outbox_core.engine.workflows.chords import ChordWrite
+    from outbox_core.engine.workflows.chord_writes import ChordWrite
     from outbox_core.tasks.sql.receipts import Receipts
 
 STORE_CHUNK = "outbox.store_chunk"

@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.dispatch.peers import Peers
     from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.model.polled import Polled
     from outbox_core.engine.model.workers import Peer
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.announcing import Announcing
-    from outbox_core.engine.store.polling import Polled
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.worker.draining.direct import DirectLaunches

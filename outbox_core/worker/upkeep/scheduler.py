@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.model.polled import DueSchedule, Polled
     from outbox_core.engine.model.workers import Worker
-    from outbox_core.engine.store.polling import DueSchedule, Polled
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.tasks.periodic.firing import Entries

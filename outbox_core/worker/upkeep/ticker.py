@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from outbox_core.admin.retention import Pass
     from outbox_core.engine.dispatch.pool import Pool
-    from outbox_core.engine.store.polling import Polled
+    from outbox_core.engine.model.polled import Polled
     from outbox_core.worker.api import WorkerMethods
 
 

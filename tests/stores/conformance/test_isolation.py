@@ -23,7 +23,8 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import limited_queue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.store.protocols import CallKeys, Settled
-from outbox_core.engine.workflows.chords import CHECK, ChordEnded, ChordStarted, check_call
+from outbox_core.engine.workflows.chord_writes import ChordEnded, ChordStarted
+from outbox_core.engine.workflows.chords import CHECK, check_call
 from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep
 from outbox_core.errors import (

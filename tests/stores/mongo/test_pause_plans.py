@@ -199,7 +199,7 @@ def test_a_subscription_that_is_made_while_its_bots_pause_is_written_is_paused_w
     mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch, *, looks_first: bool
 ) -> None:
     """The rule is stored after the pause's snapshot, and looks for pauses before, or after, that commits."""
-    from outbox_core.engine.pauses import pauses_mongo as module
+    from outbox_core.stores.mongo import pause_changes as module  # noqa: PLC0415 - the module is what is patched
 
     store, other = mongo_harness.acme, mongo_harness.other_process().tenant(ACME)
     store.subscriptions.add(subscription("old"))

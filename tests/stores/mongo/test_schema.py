@@ -16,7 +16,8 @@ from outbox_core.engine.model.chunks import Chunk
 from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
-from outbox_core.engine.workflows.chords import CHECK, ChordStarted
+from outbox_core.engine.workflows.chord_writes import ChordStarted
+from outbox_core.engine.workflows.chords import CHECK
 from outbox_core.events.store import JOURNAL_ITEMS
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.mongo import schema
