@@ -59,8 +59,9 @@ class Kind(Protocol):
     def check(self, runtime: EngineRuntime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
         """Return the outcome of a job that must not run, or None if it must. Calls no user code and no store."""
 
-    def is_batch(self, runtime: EngineRuntime, job: Job) -> bool:
+    def is_batch(self, runtime: EngineRuntime, job: Job) -> bool:  # noqa: ARG002 - for subclasses
         """Return whether the job runs through `run_batch`."""
+        return False
 
     def run(self, stores: EngineTenants, runtime: EngineRuntime, job: Job) -> Outcome | None:
         """Run a job and return its outcome, or None if there is nothing to store."""
@@ -68,8 +69,9 @@ class Kind(Protocol):
     def run_batch(self, stores: EngineTenants, runtime: EngineRuntime, jobs: Sequence[Job]) -> Sequence[Outcome | None]:
         """Run the jobs of a batch together, and return an outcome for each."""
 
-    def needs_transaction(self, finished: Finished) -> bool:
+    def needs_transaction(self, finished: Finished) -> bool:  # noqa: ARG002 - for subclasses
         """Return whether `write_with` stores something with this outcome, which may be of any kind."""
+        return False
 
     def write_with(self, stores: EngineTenants, transaction: Transaction, finished: Sequence[Finished]) -> None:
         """Store what must commit together with these outcomes, which may be of any kind."""

@@ -49,13 +49,14 @@ class MemoryStore(MongoStore):
 
 
 def _with_schema(clock: MemoryClock) -> MemoryDatabase:
-    storage = MemoryDatabase(clock, _indexes())
+    storage = MemoryDatabase(clock, schema_indexes())
     storage.tables["schema_versions"] = {step.number: {"_id": step.number} for step in STEPS}
     return storage
 
 
 @cache
-def _indexes() -> dict[str, list[Index]]:
+def schema_indexes() -> dict[str, list[Index]]:
+    """Return the indexes of the current schema, by collection."""
     return {name: [_index(model.document) for model in models] for name, models in current_indexes().items()}
 
 
