@@ -1,1 +1,1 @@
-"""What an effect, a claim, a job and an outcome are. No I/O."""
+"""The engine's data types, such as effects, claims, jobs and outcomes, and the decisions that need only them."""

@@ -61,10 +61,11 @@ class Batch:
             object.__setattr__(self, "headers", tuple(self.headers))
 
     def choose(self, due: Sequence[Mapping[str, Any]], now: datetime) -> Chosen:
-        """Choose from a tenant's due calls, which are in claim order.
+        """Choose the calls of the next batch from a tenant's due calls, which are in claim order.
 
-        After an error, a call has a `batch_limit`, and starts only with calls that have the same one. After a crash,
-        it also starts at once.
+        A call whose last batch raised an error or crashed has a `batch_limit`, the size of the largest batch in which
+        it may run. It is batched only with calls that have the same limit. After a crash, the batch starts at once
+        instead of waiting for more calls.
         """
         limit = stored_count(due[0], "batch_limit")
         size = 1 if due[0].get("runs_alone") else min(limit or self.size, self.size)
@@ -84,20 +85,24 @@ class Batch:
 
 
 class Chosen(NamedTuple):
-    """The effects of the next batch, which waits this long for more."""
+    """The calls that were chosen for the next batch."""
 
     effects: Sequence[Mapping[str, Any]]
     wait_s: float
+    """How long the batch still waits for more calls, or 0 if it starts at once."""
 
 
 class Succeeds(NamedTuple):
-    """The mark of a call that has a result."""
+    """The mark of a call that succeeds with a result."""
 
     value: object = None
 
 
 class Fails(NamedTuple):
-    """The mark of a call that raises. Several calls may share the error, whose traceback must not grow with each."""
+    """The mark of a call that fails with an error.
+
+    Several calls may share the error. Its original traceback is kept, because raising it for each would extend it.
+    """
 
     error: BaseException
     traceback: TracebackType | None
@@ -114,6 +119,7 @@ class Retries(NamedTuple):
 
 
 Mark = Succeeds | Fails | Retries
+"""How the task's function has decided that one call of its batch ends."""
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -152,12 +158,12 @@ class BatchCall:
 
 
 def mark_rest(calls: Sequence[BatchCall], mark: Mark, *, is_rolled_back: bool = False) -> None:
-    """Mark the calls that the function has left alone. After a rollback, none has succeeded."""
+    """Give `mark` to the calls that the function has not marked. After a rollback, it also replaces each success."""
     for call in calls:
         if call.mark is None or (is_rolled_back and isinstance(call.mark, Succeeds)):
             call.mark = mark
 
 
 def size_after_error(size: int, *, is_last: bool) -> int:
-    """Return the `batch_limit` for the retry of a call whose batch has raised. Its last one runs alone."""
+    """Return the `batch_limit` for the retry of a call whose batch has raised. The call's last retry runs alone."""
     return 1 if is_last else max(1, size // 2)

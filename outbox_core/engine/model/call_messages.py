@@ -1,4 +1,4 @@
-"""Read the message of a stored call without decoding anything but JSON."""
+"""Read the message of a stored call for display, without using any serializer other than JSON."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ ENCODED = "outbox_body"
 
 
 def read_message(message: object) -> dict[str, Any]:
-    """Read a stored call for display. `argsrepr` and `kwargsrepr` replace the arguments, which they exist to hide."""
+    """Return the fields of a stored call's message, or an empty dict if it cannot be read.
+
+    If the sender gave `argsrepr` or `kwargsrepr`, they replace the arguments, because their purpose is to hide them.
+    """
     try:
         request = dict(json.loads(str(message), object_hook=_plain_value))
         if LARGE in request:

@@ -1,10 +1,10 @@
-"""Record the event on whose behalf a task or bot publishes events and calls tasks.
+"""Record which event has caused a task or bot to publish further events and to call tasks.
 
-The cause is part of the trace context. So it passes through transactions and relays, including those of release 0.4.0,
-and costs no command.
+The cause is stored in the trace context, a mapping of strings that is copied to each new call and event. It therefore
+survives transactions and relays, including those of release 0.4.0, and needs no database command.
 
-The calls of a batch would each have to list all of its events. They name the batch instead, and one write adds the
-batch to its events, before its first call or event is stored.
+A batch can have many causing events. So that its calls need not each list them all, they name the batch instead. Before
+the batch's first call or event is stored, one write records the batch in its events.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ CAUSE = "outbox_cause"
 """The entry of an event's or a call's trace context that holds its `Cause`."""
 
 SOURCE = "outbox_source"
-"""The entry by which erasure finds a call. It is the key of the event, or of the batch, whose data the caller had."""
+"""The trace entry by which erasure finds a call. It has the key of the event or batch whose data the caller had."""
 
 PUBLISHER = "outbox_publisher"
 """The entry of an event's trace context with the key of the task or batch that has published it."""
 
 MAX_DEPTH = 100
-"""A longer chain of events raises an alarm."""
+"""The length above which a chain of events, each caused by the one before, raises an alarm."""
 
 _BATCH = "#batch"
 _MAX_DEPTH_DIGITS = 18
@@ -40,10 +40,11 @@ current_cause: ContextVar[Mapping[str, str]] = ContextVar("outbox_cause", defaul
 
 
 class Caller(NamedTuple):
-    """The running task or batch. `record` is called before it makes a call or publishes an event."""
+    """The task or batch that is running."""
 
     key: str
     record: Callable[[], None] | None = None
+    """The function to run before it makes a call or publishes an event. It records a batch in the batch's events."""
 
 
 current_caller: ContextVar[Caller | None] = ContextVar("outbox_caller", default=None)
@@ -58,7 +59,7 @@ def trace_of_call() -> Mapping[str, str]:
 
 
 def trace_of_event() -> dict[str, str]:
-    """Like `trace_of_call`, for a new event."""
+    """Return what the current run adds to a new event's trace context. In a batch, it may raise TransientError."""
     cause = only_cause(trace_of_call())
     caller = current_caller.get()
     return {**cause, PUBLISHER: caller.key} if caller else cause
@@ -68,13 +69,13 @@ class Cause(NamedTuple):
     """The event whose subscriber has published another event."""
 
     tenant_id: str
-    """That event's tenant."""
+    """The tenant of the causing event."""
     event_id: str
-    """That event's id."""
+    """The id of the causing event."""
     subscription: str
-    """The subscription that it had matched."""
+    """The subscription that the causing event matched."""
     depth: int
-    """The number of events in the chain up to that event, and including it."""
+    """The number of events in the chain, up to and including the causing event."""
 
 
 def read_cause(trace: Mapping[str, str]) -> Cause | None:
@@ -112,7 +113,7 @@ def caused_by(effect: Effect) -> dict[str, str]:
 
 
 def caused_by_batch(effects: Sequence[Effect], claim_id: str) -> dict[str, str]:
-    """Return `current_cause` for a batch. The longest chain counts, so that a loop is noticed."""
+    """Return `current_cause` for the run of a batch. It uses the longest chain of events, so that a loop is noticed."""
     if len(effects) == 1:
         return caused_by(effects[0])
     causes = [cause for cause in map(_cause_of, effects) if cause]
@@ -127,7 +128,11 @@ def _entries(cause: Cause, source: str) -> dict[str, str]:
 
 
 def _cause_of(effect: Effect) -> Cause | None:
-    """A subscriber has the trace context of its event. Any other task passes on the cause that its caller gave it."""
+    """Return the cause to record in the calls and events that an effect makes, or None if no event has led to it.
+
+    A subscriber has the trace context of its event, which becomes the new cause. Any other task repeats the cause that
+    it received from its caller.
+    """
     carried = read_cause(effect.trace) if effect.trace else None
     origin = effect.call.origin if effect.call else effect
     if origin is None or SOURCE in effect.trace:

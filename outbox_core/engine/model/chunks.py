@@ -1,7 +1,11 @@
-"""Large calls and results. The stored text is an outline, and its large values are chunks in a collection of their own.
+"""Split large calls and results into an outline and chunks, and join them again.
 
-A chunk's id is the hash of its text, so the calls of a canvas share their chunks, and a write can be repeated. Chunks
-are written before the document that lists them. A worker removes those that no document lists.
+The outline is the JSON that is stored in the effect, with a placeholder for each large value. A chunk is a piece of a
+large value, and is stored in a separate collection. Celery's `chunks` are unrelated.
+
+A chunk's id contains the hash of its text, so the calls of a canvas share their chunks, and a write can be repeated.
+Chunks are written before the document that lists them, so a crash between the two writes can only result in unused
+chunks. A worker removes the chunks that no document lists.
 """
 
 from __future__ import annotations
@@ -24,24 +28,27 @@ LARGE = "outbox_large"
 """The first field of an outline. It lists each moved value's field, its key in that field, and its chunks."""
 
 OUTLINED_ARGS = "outbox_args"
-"""Holds an outline's `args`, so that an earlier release cannot take the placeholders for arguments."""
+"""The name of `args` in an outline. It differs so that an earlier release cannot use the placeholders as arguments."""
 
 KEPT = "outbox_kept"
-"""Lists the chunks of the calls that an outline's value contains."""
+"""The field of an outline that lists the chunks of other calls, which are contained in one of its values."""
 
 CHUNK_CHECK = timedelta(days=1)
-"""A chunk is kept for this long after each write, and after each check that found it in use."""
+"""How long a chunk is kept after each write, and after each check that finds it in use."""
 
 MOVED_BYTES = 2_000
-"""An outline keeps the values up to this size."""
+"""The size above which a value is moved from the outline to chunks."""
 
 _PREFIX = f'{{"{LARGE}"'
 CHUNK_CHARS = 1_000_000
 _CHAIN_CHUNK_CHARS = (CHUNK_CHARS, 250_000, 50_000, 10_000, 2_000)
-"""Celery keeps a chain in reverse, so its text begins alike in all its calls. These sizes let them share most."""
+"""The sizes of a chain's chunks, chosen so that its calls share most of them.
+
+Celery stores the remaining tasks of a chain in reverse, so the text has the same beginning in every call.
+"""
 
 _MAX_ITEMS = 50
-"""A field with more items is moved as a whole."""
+"""The number of items above which a field is moved as a whole, instead of item by item."""
 
 
 @dataclass(frozen=True)
@@ -74,7 +81,7 @@ def is_large(text: str) -> bool:
 
 
 def chunk_ids(text: str) -> list[str]:
-    """Return the chunks that a stored text lists."""
+    """Return the ids of the chunks that a stored text lists."""
     if not is_large(text):
         return []
     outline = json.loads(text)
@@ -82,14 +89,14 @@ def chunk_ids(text: str) -> list[str]:
 
 
 def listed_chunks(outline: Mapping[str, Any]) -> list[str]:
-    """Return the chunks of a decoded outline."""
+    """Return the ids of the chunks that contain the moved values of a decoded outline."""
     return list(dict.fromkeys(chunk_id for _field, _key, ids in outline[LARGE] for chunk_id in ids))
 
 
 def split(
     fields: Mapping[str, Any], tenant_id: str, itemized: Iterable[str] = (), to_json: Callable[[Any], str] = json.dumps
 ) -> Encoded:
-    """Move the large values to chunks. The items of the `itemized` fields are moved one by one."""
+    """Return an outline of `fields` and its chunks. The items of the `itemized` fields are moved one by one."""
     moved: list[tuple[str, int | str | None, list[str]]] = []
     chunks: dict[str, Chunk] = {}
     outline: dict[str, Any] = {LARGE: moved}
@@ -171,5 +178,5 @@ def packed(text: str) -> str:
 
 
 def unpacked(text: str) -> str:
-    """Reverse `packed`."""
+    """Decompress a text that `packed` has returned."""
     return zlib.decompress(base64.b64decode(text)).decode()

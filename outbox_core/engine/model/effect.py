@@ -1,7 +1,12 @@
-"""Effects, the stored jobs, and the claims under which workers hold them.
+"""Define effects, the stored units of work, and the claims under which workers run them.
 
-A worker holds each `Effect` under a `Claim`, and running it produces an `Outcome`. `settlement` maps the outcome to the
-state transition that the store writes.
+An effect is one MongoDB document, usually the call of a task. It is a `NewTask` or `NewEffect` before it is stored, and
+an `Effect` once a worker has claimed it. Running it produces an `Outcome`, which `outcomes.py` maps to the state
+transition that the store writes.
+
+A `Claim` reserves effects for one worker until its lease ends, and that worker's later writes filter on the `claim_id`.
+Suppose that worker A claims `send_invoice` and freezes. Its lease expires, and worker B claims the call under a new
+`claim_id`. If A then finishes, its write matches nothing, and only B's outcome is stored.
 """
 
 from __future__ import annotations
@@ -43,17 +48,22 @@ WATCHDOG = "watchdog"
 STATE_RENAME = "state_rename"
 STATE_DELETE = "state_delete"
 MACHINE_REASONS = frozenset({WATCHDOG, STATE_RENAME, STATE_DELETE, "field_rename"})
-"""Reasons that mark a change as automatic. Such events launch nothing."""
+"""The reasons that mark a change as automatic. An event with one of them launches nothing."""
 
 DELETION_ACTIONS = frozenset({"deleted", "transferred"})
 """Board actions that report a card's deletion. These events are processed although the card is gone."""
 
 LAUNCH = "launch"
+"""The kind of effect that runs a bot, or calls a task, for an event."""
+
 PROJECTION = "projection"
 DEAD_EVENT = "dead_event"
 
 SUSPECT_ATTEMPTS = 2
-"""A worker runs one effect at a time that has used this many attempts and was reclaimed after the last one."""
+"""The number of used attempts from which an effect whose last lease expired is suspected of killing its workers.
+
+A worker runs only one suspect at a time.
+"""
 
 MALFORMED_ROW = "MalformedRow"
 RESTORED = "Restored"
@@ -63,17 +73,19 @@ TASK = "task"
 DEFAULT_TENANT = "default"
 
 ACCUMULATE = "outbox.accumulate"
-"""The task that takes over the id of one that a group has replaced. Its result is the list of the members' results."""
+"""The task that takes over the id of a task that a group has replaced. It returns the list of the members' results."""
 
 MAP = "outbox.map"
 STARMAP = "outbox.starmap"
 STORE_CALLS = "outbox.store_calls"
+"""The task that stores further members of a group that is too wide for one transaction."""
+
 PUBLISH = "outbox.publish"
 FAIL_CANVAS = "outbox.fail_canvas"
-"""The task that is stored in place of a follow-on call whose id is taken."""
+"""The task that fails a canvas. It is stored instead of a follow-on call whose id another task already has."""
 
 DISCARDED_CALL = "outbox_discarded"
-"""The field that `FAIL_CANVAS` adds to that call's message: its task id, its bot id and why its canvas fails."""
+"""The message field in which a call of `FAIL_CANVAS` has the discarded call's task id and bot id, and the error."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,7 +113,7 @@ class Attributes:
     run_id: str = ""
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
-        """Pickle those of a task by name, because each run sends them to the pool."""
+        """Pickle TASK_ATTRIBUTES by name, which is cheaper, because every task's run sends it to the pool."""
         return "TASK_ATTRIBUTES" if self is TASK_ATTRIBUTES else super().__reduce_ex__(protocol)
 
     def document(self) -> dict[str, Any]:
@@ -175,12 +187,12 @@ def _is_unicode(text: str) -> bool:
 
 
 def id_taken(task_id: str) -> str:
-    """Return why a call was discarded in favour of a stored task."""
+    """Return the error for a call that was discarded because a stored task has the same id."""
     return f"the task id {task_id} was stored already"
 
 
 def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str, repeat: str = "") -> str | None:
-    """Return the effect id of a launch, projection or task, or None for other kinds."""
+    """Return the effect id of a launch, projection or task, or None for other kinds. `event_id` is a task's own id."""
     match kind:
         case "launch":
             return LaunchName(sub_id, repeat).key(tenant_id, event_id)
@@ -194,21 +206,20 @@ def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str, repeat: str = 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """The claim under which a new effect is stored, and the end of its lease in server time."""
+    """The claim of a new effect that is inserted as already claimed, which saves a separate write."""
 
     claim_id: str
     worker: str
     until: datetime
+    """When the lease ends, in server time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewEffect:
-    """An effect to be materialized.
+    """An effect that is about to be stored for an event. For the call of a task, see `NewTask`.
 
-    A launch has a `sub_id` and a `bot_id`; a projection has neither. A dead event has an error and is created failed.
-    With `paused`, it waits to be resumed. `again` means that it may have existed and run before, so its first claim
-    checks for a finished run. `not_before` is the end of its subscription's delay. With `holder`, it is claimed.
-    Its subscriber's `call` is then stored under the same claim, if all effects of the insert are new.
+    A launch has a `sub_id` and a `bot_id`; a projection has neither. A dead event, which stands for an event that could
+    not be processed, has an `error` and is stored as failed.
     """
 
     tenant_id: str
@@ -223,11 +234,16 @@ class NewEffect:
     error_class: str = ""
     trace: Mapping[str, str] = field(default_factory=dict)
     paused: bool = False
+    """Whether it is stored as paused."""
     again: bool = False
+    """Whether it may have existed and run before, so that its first claim must check for a finished run."""
     placement: Placement | None = None
     not_before: datetime | None = None
+    """When its subscription's delay ends."""
     call: NewTask | None = None
+    """Its subscriber's call, which is stored under the claim of `holder` if all effects of the insert are new."""
     holder: Holder | None = None
+    """The claim under which it is stored, if it is stored as claimed."""
     is_match: bool = field(default=False, compare=False)
     """Whether it is known to be the launch of a task."""
     repeat: str = ""
@@ -241,7 +257,7 @@ class NewEffect:
 
     @property
     def birth(self) -> Edge:
-        """The edge that creates the effect."""
+        """The state transition that creates the effect."""
         if self.kind == DEAD_EVENT:
             return states.BORN_DEAD
         if self.placement and self.placement.key:
@@ -256,9 +272,9 @@ class Effect:
     """A claimed effect, whose fields have been validated. `StoredEffect` reads an effect in any state."""
 
     effect_id: str
-    """Its key, which begins with its tenant."""
+    """The `_id` of its document, which begins with its tenant."""
     owner: str
-    """The tenant in that key. A worker refuses the effect if this differs from `tenant_id`."""
+    """The tenant in `effect_id`. A worker refuses the effect if this differs from `tenant_id`."""
     tenant_id: str
     """The tenant that it was claimed for."""
     seq: int
@@ -302,11 +318,11 @@ class Effect:
     batch_size: int = 0
     """The number of calls in its batch, or 0 if it was not claimed for a batch."""
     moved_to: str | None = None
-    """The queue to which an operator has moved a match, and in which its call is stored. "" is the default queue."""
+    """The queue that an operator has chosen for a launch's call, or None. "" is the default queue."""
     first_created_at: datetime | None = None
     """When it was first stored, if an operator's retry of its workflow has reset `created_at`."""
     keeps_id: bool = False
-    """Whether its sender has asked for its id to stay for the week, as the relay and schedules do."""
+    """Whether its document must outlast a short retention, so that a relay or schedule cannot store it again."""
     refusals: int = 0
     """How often a webhook's endpoint has postponed it with Retry-After."""
 
@@ -317,75 +333,78 @@ class Effect:
 
     @property
     def name(self) -> str:
-        """The name of a task. One that is not a valid id is stored as `task_bot_id` shortens it."""
+        """The name of a task. A name that is not a valid id is in the form that `task_bot_id` returns."""
         return self.bot_id
 
     @property
     def label(self) -> str:
-        """What a log calls it."""
+        """Its description in log messages."""
         return f"effect {self.effect_id}" if self.call is None else f"task {self.name}[{self.task_id}]"
 
     @property
     def expired_twice(self) -> bool:
-        """Whether the effect may be what ends its workers."""
+        """Whether it is suspected of killing its workers; see SUSPECT_ATTEMPTS."""
         return self.runs_alone and self.attempts >= SUSPECT_ATTEMPTS
 
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """A claim of `rows` that were chosen at server time `at`, by a limit or because they were announced.
-
-    A row with `may_be_locked` is left out if it is locked. With `is_batch`, each tenant's rows are a batch.
-    """
+    """A request to claim effects that were chosen beforehand, by a limit or from an announcement."""
 
     claim_id: str
     rows: Sequence[Mapping[str, Any]]
+    """The chosen effects. One with `may_be_locked` is skipped if an open transaction has locked its document."""
     at: datetime
+    """When they were chosen, in server time."""
     is_batch: bool = False
+    """Whether the rows of each tenant form one batch."""
 
 
 class DueEffect(NamedTuple):
-    """A tenant has an effect that is due in a stored queue after a delay. Without `effect_id`, it may have several.
-
-    A claim must first check that a task which `is_unique` is not locked.
-    """
+    """A notice that a tenant has an effect in a stored queue, which is due in `delay_s` seconds."""
 
     tenant_id: str
     queue: str = ""
     delay_s: float = 0.0
     effect_id: str = ""
+    """The effect's id. If it is "", the notice may stand for several effects."""
     is_unique: bool = False
+    """Whether it is a unique task. A claim must then first check that no open transaction has locked it."""
     took_key: bool = False
+    """Whether it became due by getting its ordering key, which no change stream announces."""
     as_inserted: Mapping[str, Any] | None = None
     """Its document from the change stream, which only the store reads."""
 
 
 @dataclass(frozen=True, slots=True)
 class Unblocked:
-    """The queues of the effects that took their ordering keys, and the tenants that may have `more` keys to check."""
+    """The result of giving free ordering keys to the effects that are next in line."""
 
     queues: frozenset[str]
+    """The stored queues of the effects that got their keys."""
     more: Sequence[str]
+    """The tenants that may have more keys to check."""
     staged: Collection[StagedKey] = ()
-    """The staged work that was found. It stays blocked until it is relayed."""
+    """The staged work that was found, which is still blocked; see `engine/keys/staged.py`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claim:
-    """Effects claimed under one new `claim_id`, on which every later write filters.
-
-    `claimed_at` is server time. `lease_ends` is the worker's estimate on its monotonic clock, measured from when it
-    sent the claim. `more` is true if other effects were due. `lost` counts candidates that other claims took first.
-    """
+    """The effects that a worker has leased under one new `claim_id`, on which all its later writes to them filter."""
 
     claim_id: str
     worker: str
     effects: tuple[Effect, ...]
     claimed_at: datetime
+    """When the claim was made, in server time."""
     lease_ends: float
+    """When the lease ends, on the worker's monotonic clock. It is counted from when the worker sent the claim."""
     more: bool
+    """Whether further effects were due."""
     dead_lettered: int = 0
+    """How many malformed effects the claim has marked as failed."""
     lost: int = 0
+    """How many of the chosen effects other workers claimed first."""
 
     def __post_init__(self) -> None:
         if not self.claim_id:
@@ -394,43 +413,42 @@ class Claim:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unique:
-    """How a call is merged into a stored task with the same `key`. A zero `debounce_max` sets no limit.
-
-    With `copies_result`, the caller reads a result backend that cannot follow a relayed call to that task. `caller` is
-    the running task that made the call, which cannot be its run.
-    """
+    """The options by which a call is merged into a stored task with the same `key`."""
 
     key: str
     until_finished: bool = False
+    """Whether the call may also be merged into a task that has started."""
     debounce: timedelta | None = None
     debounce_max: timedelta = timedelta(0)
+    """The longest time for which debouncing may delay the task. Zero means no limit."""
     copies_result: bool = False
+    """Whether the task's result must be copied to the call's id, because the result backend cannot follow a merge."""
     caller: str = ""
+    """The running task that made the call. The call is never merged into it."""
     is_staged: bool = False
-    """Whether the call is stored as it is, and merged by a worker after its commit."""
+    """Whether the call is stored unmerged in a transaction, and merged by a worker after the commit."""
     expected: str = ""
-    """The waiting task whose id the sender of a staged call has got."""
+    """The id of the waiting task that was returned to the sender of a staged call."""
     calls_seen: int = 0
-    """How many calls had been merged into that task."""
+    """How many calls had been merged into the `expected` task at the time."""
 
     def may_join(self, task_id: str, *, is_waiting: bool) -> bool:
-        """Return whether an unfinished task with the key can take the call."""
+        """Return whether the call may be merged into an unfinished task that has its key."""
         return task_id != self.caller and (is_waiting or self.until_finished)
 
 
 class Origin(NamedTuple):
-    """The subscription and event that a task runs for.
-
-    It is `dependent` if removing the subscription drops it, and `shared` if other calls were merged into it, which the
-    subscription's pause must not hold. It is `provisional` if it was made during a pause, only to keep its place.
-    """
+    """The subscription and event that a task runs for."""
 
     sub_id: str
     event_id: str
     seq: int
     dependent: bool = False
+    """Whether removing the subscription drops the call."""
     shared: bool = False
+    """Whether other calls were merged into it. A pause of the subscription then does not apply to it."""
     provisional: bool = False
+    """Whether the call was stored during a pause, only to keep its place in the order."""
 
 
 class FirstCall(NamedTuple):
@@ -443,7 +461,7 @@ class FirstCall(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewTask:
-    """A call to be stored."""
+    """A call of a task that is about to be stored."""
 
     tenant_id: str
     """The tenant that it belongs to."""
@@ -466,15 +484,18 @@ class NewTask:
     may_exist: bool = True
     """Whether a task may already have its id. That is false if the id was generated for this call."""
     follows: bool = False
-    """Whether it is stored with another task's outcome. It may then be revoked already, or take over a replaced id."""
+    """Whether it is a follow-on call: one that is stored with another task's outcome, such as the next of a chain.
+
+    It may then be revoked already, or take over the id of a replaced task.
+    """
     replaces: bool = False
     """Whether it takes over the id of a task that called `replace`."""
     relayed: bool = False
     """Whether it comes from a SQL transaction, and so may have been revoked since `called_at`."""
     is_occurrence: bool = False
-    """Whether a schedule has made it. Its id must then be kept, so that it is not stored again."""
+    """Whether a schedule has made it. Its document must then be kept, so that the call is not stored again."""
     called_at: datetime | None = None
-    """The time before which a revocation of its id does not apply to it."""
+    """When it was called. An earlier revocation of its id does not apply to it."""
     revoked: bool = False
     """Whether it follows a task that was revoked, and so must not run."""
     new_arguments: bool = False
@@ -482,7 +503,7 @@ class NewTask:
     continues: tuple[str, ...] = ()
     """The replaced tasks whose ids a later task of its chain takes over."""
     members: tuple[ChordMember, ...] = ()
-    """The members of chords that cannot succeed unless this call does."""
+    """The chord members that cannot succeed unless this call does."""
     chord_write: ChordWrite | None = None
     """A change to a chord that is stored together with it; see `engine/workflows/chords.py`."""
     named: Named | None = None
@@ -496,7 +517,7 @@ class NewTask:
     origin: Origin | None = None
     """The subscription and event that have made the call."""
     matched_at: datetime | None = None
-    """When its match, or the call of STORE_CALLS that held it, was stored. For operators, it was called then."""
+    """When the launch or the call of STORE_CALLS that made it was stored. Operators see this as its call time."""
     copy_of: FirstCall | None = None
     """The call that it repeats for an operator."""
     place: Place | None = field(default=None, compare=False)
@@ -521,13 +542,16 @@ class NewTask:
         return self.may_exist and (self.follows or self.replaces)
 
     def continuing(self, claimed_at: datetime | None) -> NewTask:
-        """Return the call as it takes over the id of a task that ran at `claimed_at`. Earlier revocations miss it."""
+        """Return the call as the successor of a replaced task that was claimed at `claimed_at`.
+
+        Revocations of their common id up to that time do not apply to the successor.
+        """
         if claimed_at is None:
             return self
         return replace(self, called_at=claimed_at + timedelta(milliseconds=1))
 
     def failing_canvas(self, task_id: str, error: str) -> NewTask:
-        """Return the call of `FAIL_CANVAS` that stands in for this one, under a new id."""
+        """Return the call of `FAIL_CANVAS` that is stored instead of this call, under the new id `task_id`."""
         message = json.dumps({**json.loads(self.message), DISCARDED_CALL: [self.task_id, self.bot_id, error]})
         queue = broker_queue(self.queue)
         return NewTask(tenant_id=self.tenant_id, task_id=task_id, bot_id=FAIL_CANVAS, message=message, queue=queue)
@@ -546,10 +570,11 @@ class NewTask:
 
 @dataclass(frozen=True)
 class StoredCall:
-    """The call in a claimed task. `retries` counts those that the task requested, which use no attempts."""
+    """The call in a claimed task. Most fields mean the same as in `NewTask`."""
 
     message: str
     retries: int
+    """How many retries the task has asked for. They use no attempts."""
     revoked: bool
     members: tuple[ChordMember, ...] = ()
     workflow: Workflow | None = None
@@ -566,50 +591,50 @@ class StoredCall:
     is_named: bool = False
     """Whether its sender could not compute its task's keys; see `engine/keys/named.py`."""
     lacks_keys: bool = False
-    """Whether no worker has computed them yet."""
+    """Whether it `is_named` and no worker has computed its keys yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
-    """When tasks were created, and the ids of those that existed already. `merged` maps a call's id to its task's.
-
-    `claimed` are the new tasks that were stored under their holders' claims.
-    """
+    """The result of storing calls."""
 
     at: datetime
+    """When the tasks were created."""
     duplicates: frozenset[str] = frozenset()
+    """The task ids that were stored already."""
     merged: Mapping[str, str] = field(default_factory=dict)
+    """The id of the task into which each merged call went, by the call's id."""
     claimed: Sequence[Effect] = ()
+    """The new tasks that were stored as already claimed."""
     expected: Mapping[str, str] = field(default_factory=dict)
     """The part of `merged` for staged calls. They are merged only after the commit, perhaps into another task."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MergedCalls:
-    """What became of a batch of staged calls."""
+    """The result of merging a group of staged calls, which are unique calls that were stored in transactions."""
 
     calls: Sequence[NewTask]
-    """Those that were merged. The others are tasks now."""
+    """The calls that were merged into other tasks. Each remaining call has become a task itself."""
     merged: Mapping[str, str]
-    """The task of each merged call, by their ids."""
+    """The id of the task into which each merged call went, by the call's id."""
     due: Sequence[DueEffect]
     """The new and changed tasks that have no ordering key."""
     ordered_tenants: Collection[str]
-    """The tenants of those that have one."""
+    """The tenants of the new and changed tasks that have an ordering key."""
     is_complete: bool
-    """Whether the batch had all the staged calls of its keys."""
+    """Whether the group contained all the staged calls of its keys."""
 
 
 @dataclass(frozen=True, slots=True)
 class Revoked:
-    """An unfinished task that was marked as revoked. If it was `claimed`, it may be running.
-
-    `dependents` are the tasks that it waits for, or that have replaced it if it is `replaced`.
-    """
+    """An unfinished task that was marked as revoked."""
 
     tenant_id: str
     task_id: str
     queue: str
     claimed: bool
+    """Whether it was claimed, and so may be running."""
     dependents: tuple[str, ...] = ()
+    """The tasks that it waits for or, if it is `replaced`, the tasks that have replaced it."""
     replaced: bool = False

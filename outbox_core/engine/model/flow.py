@@ -1,4 +1,7 @@
-"""The flow control options of bots and tasks, and the stored fields that they produce."""
+"""Validate the flow control options of tasks and bots, and convert them to stored fields.
+
+These options decide where and when work runs: its queue, priority, limit, batch and ordering key.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +25,14 @@ if TYPE_CHECKING:
 
 
 LAUNCH_KEYS = "#launch|"
-"""Begins the ordering keys of the launches of tasks."""
+"""The prefix of the ordering keys of launches that call a task."""
 
 MAX_PRIORITY = 255
 BACKFILL_RANK = 1_000
-"""The rank of a backfill's work and of the calls of `tasks again`, which follows that of every priority."""
+"""The rank of a backfill's work and of the calls of `outbox tasks again`. They run after work of every priority."""
 
 BACKFILL_POSITIONS = 2**62
-"""Added to their positions, so that live effects get an ordering key before them."""
+"""The offset of the positions of work with BACKFILL_RANK, so that other effects get an ordering key first."""
 
 _MAX_ATTEMPTS = 1_000
 _MAX_DOUBLINGS = 64
@@ -40,10 +43,11 @@ _BATCH_HAS_NO_ORDER = "ordering_key: the calls of a batch run together, so they 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryPolicy:
-    """A bot's retries. `backoff` is a first delay that doubles, or one delay per retry. None uses the settings."""
+    """How often and when a failed effect is tried again. A field that is None uses the settings."""
 
     max_attempts: int | None = None
     backoff: timedelta | tuple[timedelta, ...] | None = None
+    """Either a first delay, which then doubles, or one delay for each retry."""
 
     @classmethod
     def parse(cls, max_attempts: int | None, backoff: object) -> RetryPolicy:
@@ -60,7 +64,10 @@ class RetryPolicy:
         return self.max_attempts or limits.max_effect_attempts
 
     def exhausted(self, used: int, limits: Limits) -> bool:
-        """Return whether a claimed effect must not run. One crash never ends it, because it may not have started."""
+        """Return whether a claimed effect has used all its attempts, and so must not run.
+
+        A `max_attempts` of 1 counts as 2 here, because the first worker may have crashed before it started the effect.
+        """
         return used >= (max(2, self.max_attempts) if self.max_attempts else limits.max_effect_attempts)
 
     def delay(self, earlier_failures: int, limits: Limits) -> timedelta:
@@ -76,10 +83,11 @@ class RetryPolicy:
 
 @dataclass(frozen=True, slots=True)
 class OrderingKey:
-    """A key within a tenant. If it `blocks`, the effect keeps the key while it is a dead letter."""
+    """A key whose effects run one at a time within a tenant, in the order of their positions."""
 
     name: str
     blocks: bool = True
+    """Whether an effect that has failed for good keeps the key, so that the later ones continue to wait."""
 
     def fields(self, position: int, rank: int = 0) -> dict[str, Any]:
         """Return the stored fields of an effect that starts to wait for the key."""
@@ -90,7 +98,7 @@ class OrderingKey:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Where an effect waits."""
+    """Where an effect waits: its stored queue, its priority and its position in an ordering key."""
 
     queue: str = ""
     """The stored queue, or "" for the default queue of any service."""
@@ -110,7 +118,10 @@ class Placement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Flow:
-    """The options in docs/how-to/flow-control.md. Raises InvalidInputError if one is invalid."""
+    """The flow control options of a task or bot, which docs/how-to/flow-control.md describes.
+
+    Raises InvalidInputError if one is invalid.
+    """
 
     queue: str = ""
     priority: int = 0
@@ -146,7 +157,7 @@ class Flow:
 
     @property
     def limited(self) -> bool:
-        """Whether a start needs a permit."""
+        """Whether the code sets a concurrency or a rate, so that each start needs a permit from the limiter."""
         return bool(self.concurrency or self.rate_limit or self.limit)
 
     def quota(self, bot_id: str) -> Quota:
@@ -156,11 +167,14 @@ class Flow:
         return _own_quota(bot_id, rate_limit=self.rate_limit, concurrency=self.concurrency, per_tenant=self.per_tenant)
 
     def stored_queue(self, queue: str, bot_id: str) -> str:
-        """Return the stored queue of an effect that runs in a broker queue."""
+        """Return the stored queue for an application's `queue`. A task or bot with a limit or batch has its own."""
         return limited_queue(queue, bot_id) if self.limited or self.batch else queue
 
     def key(self, scope: str, value: object) -> OrderingKey | None:
-        """Convert an application's key. None and "" mean no order. Raises InvalidInputError for another type."""
+        """Return the ordering key for an application's value, or None if that is None or "".
+
+        Raises InvalidInputError if the value cannot be an id, or if the task has a batch.
+        """
         text = as_id(value)
         if not isinstance(text, str | None):
             raise InvalidInputError(f"an ordering key must be a string, int, UUID or ObjectId, not {value!r:.80}")

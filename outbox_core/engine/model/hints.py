@@ -1,4 +1,7 @@
-"""Hints announce committed work within a process, or to a program's own object. A lost hint only delays work."""
+"""Send hints, which announce committed work to this process's worker or to an object that the application provides.
+
+Losing a hint only delays the work, because workers also poll for it.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ class Hints(Protocol):
         """Announce undrained events that a tick has found."""
 
     def turn(self, tenant_id: str, token: str | None = None) -> bool:
-        """Announce new events."""
+        """Announce that a tenant has new events."""
 
     def slice(self, tenant_id: str, token: str | None) -> bool:
         """Announce due effects in the default queue."""
@@ -58,7 +61,7 @@ class Hints(Protocol):
 
 
 class NoHints:
-    """Send no hints, leaving workers to find all work."""
+    """An implementation of `Hints` that drops every hint, so that workers find all work by polling."""
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - Hints defines the names
         """Drop the hint."""
@@ -104,7 +107,7 @@ def hint_unblock(hints: Hints, tenant_id: str) -> None:
 
 
 def hint_staged(hints: Hints, key: StagedKey) -> None:
-    """Announce staged work."""
+    """Announce staged work, which a worker must complete after its commit; see `engine/keys/staged.py`."""
     if send := getattr(hints, "staged", None):
         send(key)
 
@@ -117,7 +120,7 @@ def hint_due(hints: Hints, effects: Iterable[DueEffect]) -> None:
 
 
 def _hint_due(hints: Hints, effect: DueEffect, sent: set[object]) -> None:
-    """Announce an effect by its id if the hints support that, and otherwise its queue, unless that is in `sent`."""
+    """Announce an effect by its id if the hints support ids. Otherwise announce its queue, unless `sent` has it."""
     place = (effect.tenant_id, effect.queue, effect.delay_s)
     if not effect.delay_s and (send := getattr(hints, "due", None)):
         send(effect)
@@ -159,9 +162,10 @@ def unblock(
     effect_ids: Collection[str] = (),
     on_staged: Callable[[StagedKey], object] | None = None,
 ) -> frozenset[str]:
-    """Pass free ordering keys to their next effects. Announces those, and returns their queues.
+    """Give free ordering keys to the effects that are next in line, announce these effects, and return their queues.
 
-    Staged work is announced too, unless `on_staged` takes it.
+    Any staged work that is found goes to `on_staged`, or is announced if there is none. A store error is only logged,
+    because a periodic check repeats the work.
     """
     try:
         unblocked = writer.unblock(effect_ids, partial(_hint_due, hints, sent=set()))
@@ -176,6 +180,6 @@ def unblock(
 
 
 def hint_when(hints: Hints, ready: Callable[[], bool], send: Callable[[], object]) -> None:
-    """Call `send` once `ready` returns True, if the hints support that."""
+    """Call `send` once `ready` returns True. Do nothing if the hints have no `when` method."""
     if when := getattr(hints, "when", None):
         when(ready, send)

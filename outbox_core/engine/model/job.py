@@ -1,6 +1,7 @@
-"""A claimed effect, and the result of running it. Both can be sent between processes.
+"""Define the job, which is a claimed effect in a worker, and the result of running it.
 
-The classes that they usually contain have no `slots`, which would make pickling several times slower.
+Both are pickled between the main process and the pool. The classes that they usually contain have no `slots`, which
+would make pickling several times slower.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ if TYPE_CHECKING:
 
 @dataclass
 class Result:
-    """What a run leaves to be recorded."""
+    """Everything that a run has produced, for the worker to store."""
 
     outcome: Outcome | None = None
-    """How the run ended. Without one, nothing is written, because the claim was lost or a commit was unclear."""
+    """How the run ended. It is None if the claim was lost or a commit's result is unknown; nothing is written then."""
     follow_ons: list[NewTask] = field(default_factory=list)
     """The tasks that are stored together with the outcome."""
     committed: bool = False
@@ -59,19 +60,19 @@ class Result:
     batch_limit: int = 0
     """The size of the largest batch in which a retry may run, or 0 for any."""
     shown: str | None = None
-    """The value or the exception of a call in a batch, for monitors."""
+    """The value or the exception of a call in a batch, as text for monitors."""
     others: Sequence[Result] = ()
-    """The results of the job's `others`. It is empty if they all have this one's outcome."""
+    """The results of the job's `others`. It is empty if they all have the same outcome as this result."""
 
 
 @dataclass(eq=False, kw_only=True)
 class Job:
-    """One claimed effect that a worker holds."""
+    """A claimed effect, from its claim until the worker has stored its outcome or released it."""
 
     effect: Effect
     """The effect as it was when it was claimed."""
     claim_id: str
-    """The claim that every later write must still hold."""
+    """The id of its claim. A later write succeeds only while the effect still has this id."""
     worker: str
     """The id of the worker that made the claim."""
     claimed_at: datetime
@@ -87,11 +88,11 @@ class Job:
     pool_limits: bool = False
     """Whether the worker's pool enforces the task's time limits, so that the running process does not."""
     gives_keys: bool = False
-    """Whether it gives a call by name its keys, instead of running it."""
+    """Whether the job computes the keys of a call instead of running it; see `engine/keys/named.py`."""
     is_unsubscribed: bool = False
     """Whether its call is revoked only because its subscription is disabled or removed."""
     has_rate: bool = False
-    """Whether its batch has a rate limit. The permit is then for one call of the function."""
+    """Whether its batch has a rate limit. The batch's permit then allows only one call of the function."""
     keep: timedelta | None = None
     """How long the finished task is kept, if that is less than DONE_TTL."""
     retries: RetryPolicy | None = None
@@ -99,13 +100,13 @@ class Job:
     transaction_limit: timedelta | None = None
     """The time limit of a run in a transaction."""
     result: Result = field(default_factory=Result)
-    """What the run has left to be recorded so far."""
+    """What the run has produced so far."""
     cancellation: Cancellation = field(default_factory=Cancellation)
-    """Tells the running code that it should stop."""
+    """The flag that tells the running code to stop."""
     others: Sequence[Job] = ()
     """For the first job of a batch, the other jobs. They wait, run and end with it."""
     settlement: Settlement | None = None
-    """How it is to be settled, once it has finished."""
+    """The state transition to store, once the job has finished."""
     errors: list[BaseException] = field(default_factory=list)
     """The exceptions of the current run. Their local variables are freed when it has ended."""
 
@@ -116,7 +117,7 @@ class Job:
 
     @property
     def work(self) -> WorkKind:
-        """The kind of work that it belongs to."""
+        """Its tenant, stored queue and task or bot."""
         return WorkKind(self.effect.tenant_id, self.effect.queue, self.effect.bot_id)
 
     def now(self) -> datetime:
@@ -132,11 +133,11 @@ class Job:
 
     @property
     def claim(self) -> Claim:
-        """The claim of this effect alone, for fenced writes."""
+        """A `Claim` that contains only this effect, for the writes that filter on the `claim_id`."""
         return self.claim_of((self.effect,))
 
     def claim_of(self, effects: tuple[Effect, ...]) -> Claim:
-        """Return the claim of these effects, which were claimed together with this one."""
+        """Return a `Claim` of `effects`, which must have been claimed together with this job's effect."""
         return Claim(
             claim_id=self.claim_id,
             worker=self.worker,
@@ -162,15 +163,17 @@ class Job:
 
 @dataclass(eq=False, slots=True)
 class Finished:
-    """A job's settlement and follow-on tasks. They need no write if the run's own transaction `committed` them."""
+    """A job that has ended, with the state transition and the follow-on tasks to store for it."""
 
     job: Job
     settlement: Settlement
     follow_ons: Sequence[NewTask]
     committed: bool = False
+    """Whether the run's own transaction has stored both already."""
     written: bool = False
+    """Whether the worker has finished writing it, even if the write found that the claim was lost."""
     timing: Timing | None = None
     renew_at: float = math.inf
     """When its lease is next renewed, on the monotonic clock."""
     is_refused: bool = False
-    """Whether its settlement is the failure that replaces an outcome which MongoDB can never accept."""
+    """Whether MongoDB can never accept the real outcome, so that `settlement` is a failure that replaces it."""

@@ -1,4 +1,8 @@
-"""What a worker reads and writes about the leases of all tenants."""
+"""Define the types with which a worker renews leases, and finds the expired leases of all tenants.
+
+A lease is the time for which a claim reserves an effect. The worker renews it until the outcome is stored. If the
+worker dies, the lease expires, and any worker can reclaim the effect, which makes it pending again.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ MAX_OVERDUE = 5_000
 
 
 class Held(NamedTuple):
-    """An effect under one claim."""
+    """The id of an effect together with the id of one of its claims."""
 
     effect_id: str
     claim_id: str
@@ -24,10 +28,11 @@ class Held(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """The effects whose leases were `renewed`, and those whose claims were `lost`. The others could not be written."""
+    """The result of renewing leases. An effect is in neither set if its renewal could not be written."""
 
     renewed: frozenset[Held]
     lost: frozenset[Held]
+    """The effects that no longer have the worker's claim."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,10 +53,12 @@ class Lease:
 
 
 class Ends(StrEnum):
-    """The runs that a worker ends when it cannot renew their leases. Under TENANT_SLOTS, every run is limited."""
+    """Which runs a worker ends when it cannot renew their leases."""
 
     LIMITED = "limited"
+    """Only the runs that have a separate queue, as under a limit, or an ordering key."""
     ALL = "all"
+    """Every run. Under TENANT_SLOTS, every run counts as limited."""
 
     def covers(self, queue: str, ordering_key: str) -> bool:
         """Return whether the run of an effect with this stored queue and ordering key is ended."""
@@ -59,7 +66,7 @@ class Ends(StrEnum):
 
 
 class LeaseStore(Protocol):
-    """Every call may raise TransientError."""
+    """The store's methods for the leases of all tenants. Each may raise TransientError."""
 
     def overdue(self, within: timedelta) -> Sequence[Lease]:
         """Return up to MAX_OVERDUE leases that have ended or will end `within` this time.
@@ -68,11 +75,11 @@ class LeaseStore(Protocol):
         """
 
     def check_writes(self) -> None:
-        """Make a small write that changes a document, and return once it is on a majority."""
+        """Check that MongoDB accepts writes, by changing one small document and waiting until a majority has it."""
 
     def record_ends(self, worker: str, ends: Ends) -> None:
-        """Record that a worker ends these runs itself, so that reclaiming their effects uses no attempt.
+        """Record which runs a worker ends when it cannot renew them, so that reclaiming their effects uses no attempt.
 
-        A worker that is cut off cannot be told from one that the effect has killed. So this spares each effect at most
-        MAX_EFFECT_ATTEMPTS times.
+        A worker that has lost its connection looks the same as one that the effect has killed. Each effect is therefore
+        spared at most MAX_EFFECT_ATTEMPTS times.
         """

@@ -1,4 +1,8 @@
-"""A match is the launch of a subscribed task. Until it has made its call, operators see it as that task."""
+"""Derive the id of a match's call from the id of the match, and the reverse.
+
+A match is the launch of a subscribed task: an effect that is stored for an event, and calls the task. Until it has made
+that call, operators see it as the task.
+"""
 
 from __future__ import annotations
 
@@ -33,5 +37,5 @@ def launch_id_of(tenant_id: str, origin: Origin, trace: Mapping[str, str]) -> st
 
 
 def may_be_call_id(task_id: str) -> bool:
-    """Return whether a match could have this id. Celery's random ids cannot, so they cost no search for matches."""
+    """Return whether a match's call could have this id. Celery's random ids cannot, which saves a search for them."""
     return _UUID5.fullmatch(task_id) is not None

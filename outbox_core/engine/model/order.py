@@ -1,4 +1,4 @@
-"""The order in which effects are claimed, and positions in lists of effects."""
+"""Decide the order in which effects are claimed and run, and encode the pagination cursors of lists of effects."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 _WINDOW = 4
-"""Under contention, a claim reads this multiple of its limit."""
+"""How many times its limit a claim reads while workers compete for the same effects."""
 
 _HEAD = 8
-"""Under contention, one in this many effects (at least one) comes from the head of the queue."""
+"""While workers compete, one in this many claimed effects (at least one) comes from the head of the queue."""
 
 BY_EVENT = "events"
 """The listing of all effects by event sequence number. Other listings are named after a state."""
@@ -40,18 +40,18 @@ def candidate_limit(limit: int, *, crowded: bool) -> int:
 
 
 def batchable_ids(candidates: Sequence[Mapping[str, Any]]) -> list[Any]:
-    """Return the id of the oldest effect if it must run alone, otherwise those of all that can share a batch."""
+    """Return the ids of the candidates that can be claimed together, or only the oldest if it must run alone."""
     if candidates and candidates[0].get("runs_alone"):
         return [candidates[0]["_id"]]
     return [effect["_id"] for effect in candidates if not effect.get("runs_alone")]
 
 
 def select_candidates(due: Sequence[_T], limit: int, claim_id: str, *, crowded: bool) -> Sequence[_T]:
-    """Return up to `limit` effects from `due`, which is sorted by due time.
+    """Choose up to `limit` effects to claim from `due`, which is sorted by due time.
 
-    Normally these are the first ones. If `crowded`, workers would all compete for the head, so only an eighth of the
-    batch is the oldest and the rest is sampled. No effect starves, because each eventually reaches that eighth.
-    `claim_id` seeds the sample, which makes it repeatable.
+    Normally these are the first ones. A worker is `crowded` if it has recently lost effects to another worker's claim.
+    Both would choose the same effects again, so it takes only an eighth from the head, and samples the rest. No effect
+    starves, because each eventually reaches the head. `claim_id` seeds the sample, which makes it repeatable.
     """
     if not crowded or len(due) <= limit:
         return due[:limit]
@@ -61,22 +61,23 @@ def select_candidates(due: Sequence[_T], limit: int, claim_id: str, *, crowded: 
 
 
 def in_run_order(effects: Iterable[Effect], queued: Sequence[object]) -> tuple[Effect, ...]:
-    """Sort claimed effects by rank, then by due time. Those due in the same millisecond keep the order of `queued`."""
+    """Sort claimed effects by rank, then by due time. Ties keep the order of their ids in `queued`."""
     positions = {effect_id: position for position, effect_id in enumerate(queued) if isinstance(effect_id, str)}
     return tuple(sorted(effects, key=lambda effect: (effect.rank, effect.due_at, positions.get(effect.effect_id, 0))))
 
 
 @dataclass(frozen=True, slots=True)
 class EffectPosition:
-    """A position `skip` effects past `number`, within `sub_id` if the listing is sorted by subscription first.
-
-    `number` is a sequence number or a Unix time in milliseconds.
-    """
+    """A pagination cursor in a list of effects."""
 
     order: str
+    """The name of the list: BY_EVENT or a state."""
     number: int
+    """The sort value at which the next page starts: a sequence number, or a Unix time in milliseconds."""
     skip: int
+    """How many effects to skip from there."""
     sub_id: str = ""
+    """The subscription in which the position lies, if the list is sorted by subscription first."""
 
     @property
     def at(self) -> datetime:

@@ -1,4 +1,8 @@
-"""The outcomes of a run, and the state transition that each one causes."""
+"""Define the ways in which a run can end, and decide which state transition each one causes.
+
+An `Outcome` says what happened. `settlement` converts it, without I/O, to a `Settlement`, which says what to write.
+Each effect has a limited number of attempts. Failures and crashes use them, but retries that a task asks for do not.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ PASSED_OVER = "Unknown"
 """The error class of work that a worker has postponed, because it lacks the code."""
 
 THIS_WORKER = "this worker"
-"""Begins the error of such work. An application's exception can have the same class."""
+"""The prefix of the error that goes with PASSED_OVER. The class alone could also be an application's exception."""
 
 LONGEST_PASS_OVER = timedelta(minutes=10)
 
@@ -74,65 +78,64 @@ class RunRecord:
 
 @dataclass(frozen=True)
 class Delivered:
-    """The effect succeeded. `run` is None if there was no run or an earlier claim already recorded it.
-
-    Here and in other outcomes, `result` is what a task stored through the result backend "outbox".
-    """
+    """The effect succeeded."""
 
     run: RunRecord | None = None
+    """The record of a launch's run. It is None if there was no run, or an earlier claim has recorded it."""
     outcome: str = DELIVERED
     result: str = ""
+    """What a task stored through the result backend "outbox". The field means the same in the other outcomes."""
     message: str = ""
-    """Replaces a task's stored message, unless it is empty."""
+    """The text that replaces a task's stored message, or "" to keep the message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """The effect is no longer required. `replaced_by` are the tasks of a canvas, whose last will take over its id."""
+    """The effect is no longer required, and becomes done."""
 
     reason: DropReason
     result: str = ""
     replaced_by: tuple[str, ...] = ()
+    """The tasks of the canvas that replaces it. The last one will take over its id."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The attempt failed. The effect is retried while attempts remain, or dead-lettered at once if `definitive`.
-
-    `error_class` groups dead letters: the exception's class name, or a name for the problem. An `expected` failure
-    is a task's answer, so the task is done. For a task, `error_at` is the place in its code, and `log` its last lines.
-    `error_step` is the label of the step that raised the exception.
-    """
+    """The attempt failed. The effect is retried while attempts remain, and then becomes failed: a dead letter."""
 
     error: str
     definitive: bool = False
+    """Whether it becomes a dead letter at once, even if attempts remain."""
     run: RunRecord | None = None
     error_class: str = ""
+    """The exception's class name, or a name for the problem. Dead letters are grouped by it."""
     traceback: str = ""
     result: str = ""
     expected: bool = False
+    """Whether the task lists the exception in `throws`, and so becomes done instead of failed."""
     error_at: str = ""
+    """The place in a task's code that raised the exception."""
     log: str = ""
+    """The last lines that the task logged."""
     error_step: str = ""
+    """The label of the step that raised the exception."""
 
 
 @dataclass(frozen=True, slots=True)
 class Postponed:
-    """The bot asked for a retry after `delay`, or its transaction conflicted. Uses no attempt.
-
-    A task's run sets the `deadline` of its postponements, and reports the failure itself once that has passed.
-    """
+    """The task or bot asked to run again after `delay`, or its transaction conflicted. Uses no attempt."""
 
     delay: timedelta
     error: str
     deadline: datetime | None = None
+    """When a task's postponements must end. A run that sets it reports the failure itself after that time."""
     run: RunRecord | None = None
     """The delivery whose response has asked for the delay."""
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The effect names another tenant."""
+    """The effect's id belongs to another tenant than its document. It becomes a dead letter without running."""
 
     error: str
 
@@ -151,14 +154,14 @@ class Hung:
 
 @dataclass(frozen=True, slots=True)
 class PassedOver:
-    """This worker does not know the effect's kind, mode or bot. `error` begins with THIS_WORKER."""
+    """This worker has no code for the effect's kind, mode or bot, and postpones it. `error` begins with THIS_WORKER."""
 
     error: str
 
 
 @dataclass(frozen=True, slots=True)
 class Paused:
-    """The effect's subscription or bot is paused."""
+    """A pause applies to the effect, which waits until that pause is lifted."""
 
     run: RunRecord | None = None
     """The delivery whose response has caused the pause."""
@@ -182,7 +185,10 @@ class Suspended:
 
 @dataclass(frozen=True, slots=True)
 class Rerouted:
-    """The effect was stored without its bot's queue, limit or ordering key. Uses no attempt."""
+    """The effect is put back to wait in the queue, limit or ordering key of `placement`. Uses no attempt.
+
+    For example, its sender did not know that the task has a limit.
+    """
 
     placement: Placement
 
@@ -205,11 +211,12 @@ Outcome = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransitionValues:
-    """The parameters of a transition. `by`, `why` and `operation` come from an operator's request."""
+    """The values that a state transition writes. `by`, `why` and `operation` come from an operator's request."""
 
     claim_id: str = ""
     worker: str = ""
     duration: timedelta = timedelta(0)
+    """The lease or the delay, for an edge whose `not_before` needs one."""
     outcome: str = ""
     error: str = ""
     error_class: str = ""
@@ -225,6 +232,7 @@ class TransitionValues:
     from_start: bool = False
     accept_changes: bool = False
     stopped_workers: tuple[str, ...] = ()
+    """The workers that were asked to stop. Reclaiming their effects uses no attempt."""
     failed_steps: FailedSteps | None = None
     path: PathChange | None = None
     replaced_by: tuple[str, ...] = ()
@@ -234,9 +242,11 @@ class TransitionValues:
     calls_ordinary: bool = False
     interrupted: bool = False
     unstarted: bool = False
+    """Whether the claim is known to have started no run."""
     batch_limit: int = 0
     keep: timedelta | None = None
     is_refusal: bool = False
+    """Whether it counts in `Effect.refusals`."""
 
 
 class RunPeriod(NamedTuple):
@@ -248,7 +258,10 @@ class RunPeriod(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settlement:
-    """The edge and values to write for one outcome. Those that differ only in `ran` are written together."""
+    """The state transition and the values to write for one outcome.
+
+    Settlements that differ only in `ran` are written together.
+    """
 
     edge: Edge
     outcome: str = ""
@@ -309,7 +322,7 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
     jitter: float,
     retries: RetryPolicy = DEFAULT_RETRIES,
 ) -> Settlement:
-    """Decide which edge an outcome takes.
+    """Return the state transition and the values to write for an effect's outcome.
 
     `now` is the worker's estimate of server time. `jitter` scales the backoff, from 0.8 to 1.2.
     """
@@ -363,6 +376,7 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
 
 
 def _postpone(effect: Effect, outcome: Postponed, now: datetime, limits: Limits) -> Settlement:
+    """Return the settlement that delays an effect, or that fails it if it has been postponed for too long."""
     deadline = outcome.deadline or (effect.waiting_since or now) + limits.retry_later_max
     if now >= deadline and outcome.deadline is None:
         return Settlement(
@@ -378,7 +392,7 @@ def overdue_text(limits: Limits, reason: str) -> str:
 
 
 def _pass_over_delay(effect: Effect, now: datetime) -> timedelta:
-    """Return the effect's age, clamped between 15 seconds and 10 minutes."""
+    """Return how long to postpone work for which the worker has no code: its age, from 15 seconds to 10 minutes."""
     return max(timedelta(seconds=15), min(now - effect.created_at, LONGEST_PASS_OVER))
 
 

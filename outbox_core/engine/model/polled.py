@@ -1,4 +1,4 @@
-"""What a worker's poll has found."""
+"""Define the result of a poll, the periodic read with which a worker finds due work in all tenants."""
 
 from __future__ import annotations
 
@@ -17,15 +17,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """A tenant has a pending effect in a stored queue. It is due at `not_before`, which is in `delay_s` seconds.
-
-    In a backlog, the time may be unknown. The delay is then minus infinity.
-    """
+    """A tenant and stored queue in which a poll has found a pending effect."""
 
     queue: str
     tenant_id: str
     not_before: datetime
     delay_s: float
+    """The seconds until `not_before`, when it is due. It is minus infinity in a backlog whose times were not read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,26 +37,29 @@ class DueSchedule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Polled:
-    """The result of a poll.
-
-    `waiting` is a sample. If it is complete only up to a stored queue, `cut_at` names that queue. `undrained` and
-    `blocked` hold up to SAMPLE tenants with new events and changed ordering keys, and whether no worker seems to be
-    handling them. `ticks` holds the time until each tick is due. If `pause_is_over`, a pause must be lifted.
-    `schedules` has the first one that was set at run time, and a sample of the app's entries. The last three fields
-    answer the `LimitReads`.
-    """
+    """The result of a poll. The last three fields answer the `LimitReads` of `engine/store/polling.py`."""
 
     waiting: Sequence[Waiting]
+    """A sample of the pending work."""
     cut_at: str | None
+    """The stored queue at which the sample reached its size limit, or None if it is complete."""
     pauses: Sequence[Scope]
     peers: Sequence[Peer]
     undrained: Mapping[str, bool]
+    """Up to SAMPLE tenants with new events, and for each whether no worker seems to be handling it."""
     blocked: Mapping[str, bool]
+    """Up to SAMPLE tenants with changed ordering keys, and for each whether no worker seems to be handling it."""
     ticks: Mapping[str, timedelta]
+    """The time until each tick, or periodic check, is due."""
     pause_is_over: bool = False
+    """Whether a pause has reached its end time, and must be lifted."""
     last_revoked_at: datetime = EPOCH
     has_recent_revocation: bool = False
     schedules: Sequence[DueSchedule] = ()
+    """The first of the schedules that were set at run time, and a sample of the app's entries."""
     searched: Sequence[Waiting] = ()
+    """The tenants that have effects in the queues of `LimitReads.searched`."""
     joining_batches: Sequence[Waiting] = ()
+    """The calls of batched tasks that are about to become due."""
     controls: int | None = None
+    """The version of the limits' holds and overrides, or None if it was not read."""

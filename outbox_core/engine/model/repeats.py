@@ -1,9 +1,10 @@
-"""Identify the further launches of one event for one subscription, which backfills make.
+"""Name the repeated launches that backfills make for one event and one subscription.
 
-The last part of a launch's id is its name. The first launch is named after its subscription, and a repeated one is
-named `SUBSCRIPTION#TOKEN`. Events record launches by these names.
+A launch is the effect that runs a bot or calls a task for an event. The last part of its id is its name. The first
+launch is named after its subscription, and a repeated one is named `SUBSCRIPTION#TOKEN`. Events record launches by
+these names.
 
-What a repeated launch passes to its run is part of its trace context, which earlier releases store unchanged.
+A repeated launch gives values to its run through its trace context, because earlier releases store that unchanged.
 """
 
 from __future__ import annotations
@@ -20,20 +21,20 @@ REPEAT = "outbox_repeat"
 """The entry of a call's trace context that holds the token of its launch."""
 
 WEBHOOK_ID = "outbox_webhook_id"
-"""The entry with the id of the earlier launch whose `webhook-id` a delivery keeps."""
+"""The trace entry with the id of the earlier launch whose `webhook-id` a delivery reuses."""
 
 RECEIPTS_OF = "outbox_receipts_of"
-"""The entry with the effect id of a dropped or moved call, whose `run_once` writes must not be made again."""
+"""The trace entry with the effect id of a dropped or moved call, whose `run_once` writes must not be made again."""
 
 _SEPARATOR = "#"
 _AFTER_SEPARATOR = "$"
-"""It sorts before every character of an id."""
+"""The character after `_SEPARATOR`. It sorts before every character of an id, and so ends a range of launches."""
 
 _TOKEN_CHARS = 16
 
 
 class LaunchName(NamedTuple):
-    """A launch of an event. `repeat` is the token, or "" for the first launch."""
+    """The name of one launch of an event. `repeat` is its token, or "" for the first launch."""
 
     sub_id: str
     repeat: str = ""
@@ -57,11 +58,14 @@ class LaunchName(NamedTuple):
         return LaunchName(self.sub_id, _token(f"again {why}"))
 
     def after_drop(self) -> LaunchName:
-        """Return the name of the launch that replaces this one if it was dropped. It depends on no command."""
+        """Return the name of the launch that replaces this one if it was dropped. Every command computes the same."""
         return LaunchName(self.sub_id, _token(f"dropped {self.repeat}"))
 
     def before_drops(self, backfilled: Iterable[LaunchName]) -> LaunchName:
-        """Return the launch that this one stands for after any number of drops, given those that its event lists."""
+        """Return the original launch that this one replaces after any number of drops, or else this one.
+
+        `backfilled` are the launches that the event lists.
+        """
         replaced = {name.after_drop(): name for name in (LaunchName(self.sub_id), *backfilled)}
         original = self
         while original in replaced:

@@ -1,4 +1,7 @@
-"""Stored times that lie in the future because MongoDB's clock has gone back, as it may at a failover."""
+"""Define how a worker corrects stored times after MongoDB's clock has gone back, as it may at a failover.
+
+Times that were stored before then lie in the future, and would delay work until the clock has caught up.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,11 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 CLOCK_TOLERANCE = timedelta(seconds=5)
-"""A smaller difference between clocks is ignored. It delays work by no more than itself."""
+"""The difference between clocks below which nothing is corrected. It delays work by at most the same time."""
 
 
 class Timed(Enum):
-    """A kind of record that holds work back while the time of its last write lies in the future."""
+    """A kind of record that delays work while the time of its last write lies in the future."""
 
     LIMITS = "limits"
     SUBSCRIPTIONS = "subscriptions"
@@ -32,16 +35,20 @@ class FutureTimes(Protocol):
     """
 
     def latest(self, kind: Timed, now: datetime) -> datetime | None:
-        """Return the latest time at which such a record was written, if that is in the future. The read is bounded."""
+        """Return when a record of this kind was last written, or None unless that is in the future.
+
+        The read is bounded.
+        """
 
     def latest_hold(self, now: datetime) -> datetime | None:
-        """Like `latest`, for the holds of tasks and operators that are still in force."""
+        """Like `latest`, for the holds with which tasks or operators have suspended limits, and which are in force."""
 
     def correct(self, kind: Timed, now: datetime, changed_since: datetime | None = None) -> int:
-        """Move the times of such records to the present, and return how many have changed.
+        """Move the future times of this kind of record to the present, and return how many have changed.
 
-        It never ends a lease, a hold or a delay early, and never lets a rate be exceeded. A call that has changed after
-        the step, for example by getting its ordering key, is found only with `changed_since`, which reads many more.
+        It never ends a lease, a hold or a delay early, and never lets a rate be exceeded. A call that has changed since
+        the clock went back, for example by getting its ordering key, is found only with `changed_since`, which reads
+        many more calls.
         """
 
     def sample_schedules(self) -> Sequence[Mapping[str, Any]]:

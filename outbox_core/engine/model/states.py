@@ -1,6 +1,9 @@
-"""The state machine of an effect.
+"""Define the states of an effect, and the transitions between them, which are called edges.
 
-`stores.codec.transitions` derives the filter and update of every write from an edge. The diagram in
+An ordinary call follows MATERIALIZE to pending, CLAIM to claimed, and DONE to done. If its worker dies, the lease
+expires, and RECLAIM makes it pending again.
+
+`engine/store/transitions_codec.py` derives the filter and update of every write from an edge. The diagram in
 stores/README.md is rendered from `EDGES`.
 """
 
@@ -10,26 +13,27 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 CRASHED = "WorkerLostError"
-"""The error class of a retry after the end of the run's process."""
+"""The error class of an effect that is retried because the process that ran it has ended."""
 
 KILLED = (CRASHED, "TimeLimitExceeded")
 """The error classes of a run whose process ended before it could report anything."""
 
 
 class State(StrEnum):
-    """The state of an effect.
-
-    A live effect is due at `not_before`: the retry time if pending, the lease expiry if claimed. A paused effect is
-    excluded from scans for work until its subscription or bot is resumed, and a blocked one until it holds its
-    ordering key.
-    """
+    """The state of an effect."""
 
     PENDING = "pending"
+    """It can be claimed from `not_before` on."""
     CLAIMED = "claimed"
+    """A worker has leased it until `not_before`."""
     PAUSED = "paused"
+    """It waits until a pause is lifted. Searches for work do not read it."""
     BLOCKED = "blocked"
+    """It waits for its ordering key, or is staged. Searches for work do not read it."""
     DONE = "done"
+    """It has ended, and its `outcome` says how."""
     FAILED = "failed"
+    """It is a dead letter, which waits for an operator to retry or discard it."""
 
 
 LIVE = (State.PENDING, State.CLAIMED)
@@ -47,11 +51,13 @@ class Guard(StrEnum):
 
 
 class Fence(StrEnum):
-    """Whether an edge creates a `claim_id`, requires the current one or uses none."""
+    """What an edge does with the `claim_id`, which keeps a worker from writing after it has lost its claim."""
 
     NONE = "-"
     MINT = "mints"
+    """The edge writes a new `claim_id`."""
     HOLD = "holds"
+    """The edge applies only while the effect has the writer's `claim_id`."""
 
 
 class Attempts(StrEnum):
@@ -84,13 +90,10 @@ class Flag(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Edge:
-    """A state transition.
+    """A state transition, with its conditions and the fields that it changes.
 
-    Setting `due_at` copies the old not_before. Setting `waiting` writes waiting_since only if it is unset. `remembered`
-    edges record the action, actor and result in the effect's history.
-
-    An edge to done frees the effect's ordering key, as does an edge to failed unless its dead letters block. A replay
-    of an effect that has freed its key makes it blocked instead of pending.
+    An edge to done frees the effect's ordering key, as does an edge to failed unless `OrderingKey.blocks` is set. A
+    replay of an effect that has freed its key makes it blocked instead of pending.
 
     A reclaim removes the `claim_id`. It uses no attempt if the claim's worker had been asked to stop or, up to
     MAX_EFFECT_ATTEMPTS times, if that worker ends the runs whose leases it cannot renew.
@@ -98,18 +101,23 @@ class Edge:
 
     name: str
     sources: tuple[State, ...]
+    """The states from which it starts. An edge without any creates the effect."""
     guard: Guard = Guard.NONE
     target: State
     fence: Fence = Fence.HOLD
     attempts: Attempts = Attempts.KEEP
     not_before: NotBefore = NotBefore.KEEP
     due_at: Flag = Flag.KEEP
+    """Setting it saves the old `not_before`, so that a release or a reclaim can restore the due time."""
     runs_alone: Flag = Flag.KEEP
     consumed: Flag = Flag.KEEP
     done_at: Flag = Flag.KEEP
     waiting: Flag = Flag.KEEP
+    """Setting it writes `waiting_since`, unless the effect has one already."""
     remembered: bool = False
+    """Whether the action, actor and result are recorded in the effect's history."""
     promise: str
+    """The id of its guarantee in tests/GUARANTEES.md."""
 
 
 _PENDING = (State.PENDING,)

@@ -1,4 +1,8 @@
-"""The typed reader of an effect's document. Code outside the stores uses it instead of the document's keys."""
+"""Read an effect's document through typed properties, so that code outside the stores needs none of its keys.
+
+An effect is usually the call of a task. It can also be a launch, which runs a bot or calls a task for an event. A
+launch that calls a task is a match.
+"""
 
 from __future__ import annotations
 
@@ -65,13 +69,13 @@ class StoredEffect:
         return replace(self, is_reserved=True)
 
     def with_subscribed(self, task_names: Container[str]) -> StoredEffect:
-        """Return a launch of one of these tasks as a match, even if it was stored without the id of its call."""
+        """Return the effect as a match if it launches one of `task_names`, even if it was stored without `call_id`."""
         if self.kind != LAUNCH or self.name not in task_names or self.outcome == PROMOTED:
             return self
         return replace(self, document={**self.document, "call_id": call_id_of(self.effect_id)})
 
     def with_message(self, message: str) -> StoredEffect:
-        """Return a match with the arguments to show for it."""
+        """Return a copy of a match that has `message`, so that the arguments of its call can be shown."""
         return replace(self, document={**self.document, "message": message})
 
     # What it is
@@ -141,7 +145,7 @@ class StoredEffect:
 
     @property
     def seq(self) -> int:
-        """That event's number in the tenant's log. A task has 0."""
+        """Its event's number in the tenant's log. A task has 0."""
         return stored_count(self.document, "seq")
 
     @property
@@ -151,7 +155,7 @@ class StoredEffect:
 
     @property
     def event_fields(self) -> dict[str, object] | None:
-        """Those of its event's EVENT_FIELDS that are not empty, or None if they cannot be read."""
+        """The EVENT_FIELDS of its event that are not empty, or None if they cannot be read."""
         attributes = self.document.get("attributes")
         if not isinstance(attributes, dict):
             return None
@@ -198,7 +202,7 @@ class StoredEffect:
 
     @property
     def has_message(self) -> bool:
-        """Whether it holds a call, even a damaged one."""
+        """Whether its document contains a call, even a damaged one."""
         return "message" in self.document
 
     @property
@@ -223,7 +227,7 @@ class StoredEffect:
 
     @property
     def outputs(self) -> list[object]:
-        """The stored values, other than the call, that can have the application's data."""
+        """The stored values, other than the call, that can contain the application's data."""
         return [self.document[field] for field in (*OUTPUT_TEXTS, *OUTPUT_ENTRIES) if self.document.get(field)]
 
     @property
@@ -348,7 +352,7 @@ class StoredEffect:
 
     @property
     def named(self) -> Named:
-        """What the sender of a call by name knew about its keys."""
+        """What its sender knew about its keys, if it could not compute them; see `engine/keys/named.py`."""
         return read_named(self.document)
 
     @property
@@ -358,7 +362,7 @@ class StoredEffect:
 
     @property
     def debounce_key(self) -> str:
-        """The unique key of a debounced task. Unlike `unique_key`, it stays when an operator retries the task."""
+        """The unique key of a debounced task. Unlike `unique_key`, it is kept when an operator retries the task."""
         return stored_text(self.document, "debounce_key")
 
     @property
@@ -382,7 +386,7 @@ class StoredEffect:
 
     @property
     def claim_id(self) -> str:
-        """The id of its latest claim, unless that claim's lease has expired and it was made pending again."""
+        """The id of its latest claim, or "" if it was made pending again after the claim's lease expired."""
         return stored_text(self.document, "claim_id")
 
     @property
@@ -432,7 +436,7 @@ class StoredEffect:
 
     @property
     def expired_twice(self) -> bool:
-        """Whether its leases have expired so often that it may be what ends its workers."""
+        """Whether it is suspected of killing its workers; see SUSPECT_ATTEMPTS."""
         return self.document.get("runs_alone") is True and self.attempts >= SUSPECT_ATTEMPTS
 
     @property
@@ -448,17 +452,17 @@ class StoredEffect:
 
     @property
     def error_class(self) -> str:
-        """The name of that failure's class."""
+        """The name of its last failure's class."""
         return stored_text(self.document, "error_class")
 
     @property
     def error_at(self) -> str:
-        """The place of that failure in the application's code."""
+        """The place of its last failure in the application's code."""
         return stored_text(self.document, "error_at")
 
     @property
     def traceback(self) -> str:
-        """That failure's traceback."""
+        """The traceback of its last failure."""
         return stored_text(self.document, "traceback")
 
     @property
@@ -500,17 +504,17 @@ class StoredEffect:
 
     @property
     def open_wait(self) -> OpenWait | None:
-        """The wait to which its next run must return. It stays while the task runs, retries or has failed."""
+        """The wait that its next run must reach again. It is kept while the task runs, retries or has failed."""
         return read_open_wait(self.document)
 
     @property
     def skipped_wait(self) -> str:
-        """The label of an open wait to which a run has not returned."""
+        """The label of an `open_wait` that a run did not reach again."""
         return stored_text(self.document, "skipped_wait")
 
     @property
     def unreached_steps(self) -> set[str]:
-        """The keys in `steps` of those that its last complete run did not reach."""
+        """The keys in `steps` of the steps that its last complete run did not reach."""
         positions = self.document.get("unreached")
         return set(map(str, positions)) if isinstance(positions, list) else set()
 
@@ -557,7 +561,7 @@ class StoredEffect:
 
     @property
     def members(self) -> tuple[ChordMember, ...]:
-        """The members of chords that cannot succeed unless it does."""
+        """The chord members that cannot succeed unless it does."""
         return stored_members(self.document.get("members"))
 
     @property
@@ -567,7 +571,7 @@ class StoredEffect:
 
     @property
     def first_replaced_by(self) -> list[str]:
-        """The ids in the first canvas that has replaced it, once the last task of that has taken over its id."""
+        """The ids in the first canvas that replaced it, once the canvas's last task has taken over its id."""
         return stored_ids(self.document.get("first_replaced_by"))
 
     @property
@@ -607,6 +611,7 @@ class StoredEffect:
         return stored_count(self.document, field)
 
     def _listed(self, field: str) -> list[Mapping[str, Any]]:
+        """Return the readable entries of a field that is a list."""
         entries = self.document.get(field)
         if not isinstance(entries, list):
             return []

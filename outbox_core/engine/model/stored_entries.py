@@ -1,6 +1,6 @@
-"""Typed readers of the entries inside a stored effect: its history, steps and signals.
+"""Read the entries inside a stored effect through typed properties: its history, steps and signals.
 
-Like `StoredEffect`, they read a missing or damaged field as "", 0, False or None.
+As in `StoredEffect`, a missing or damaged field is read as "", 0, False or None.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class RunTimes(NamedTuple):
 
 
 def read_run_times(document: Mapping[str, Any]) -> RunTimes | None:
-    """Read the times in an effect or an entry of its history, unless they are left over from an earlier claim."""
+    """Return the run times in an effect or a history entry, or None if they are missing or from an earlier claim."""
     claimed_at = stored_time(document, "claimed_at")
     match document.get("ran"):
         case [datetime() as started_at, int(milliseconds)] if claimed_at and started_at >= claimed_at:
@@ -35,7 +35,7 @@ def read_run_times(document: Mapping[str, Any]) -> RunTimes | None:
 
 @dataclass(frozen=True, slots=True)
 class HistoryEntry:
-    """A failure, a suspension or an operator's action."""
+    """An entry of an effect's history, which records a failure, a suspension or an operator's action."""
 
     document: Mapping[str, Any]
 
@@ -56,17 +56,17 @@ class HistoryEntry:
 
     @property
     def claimed_by(self) -> str:
-        """The id of that claim's worker."""
+        """The id of the claim's worker."""
         return stored_text(self.document, "claimed_by")
 
     @property
     def claimed_at(self) -> datetime | None:
-        """When that claim began."""
+        """When the claim began."""
         return stored_time(self.document, "claimed_at")
 
     @property
     def run_times(self) -> RunTimes | None:
-        """When the function ran in that claim."""
+        """When the function ran during the claim."""
         return read_run_times(self.document)
 
     @property
@@ -102,7 +102,7 @@ class HistoryEntry:
 
 @dataclass(frozen=True, slots=True)
 class StepEntry:
-    """A step of a task. A worker reads it strictly instead, as a `StoredStep`."""
+    """A stored step of a task, which may be damaged. A worker that runs the task reads a `StoredStep` instead."""
 
     document: Mapping[str, Any]
 
@@ -118,7 +118,7 @@ class StepEntry:
 
     @property
     def number(self) -> int:
-        """Distinguishes the steps that have the same name."""
+        """The number that distinguishes it from other steps with the same name."""
         return stored_count(self.document, "number")
 
     @property
@@ -153,7 +153,7 @@ class StepEntry:
 
     @property
     def caught(self) -> bool:
-        """Whether the task caught that exception and continued."""
+        """Whether the task caught the step's exception and continued."""
         return self.document.get("caught") is True
 
     @property
@@ -173,7 +173,7 @@ class StepEntry:
 
     @property
     def chord_id(self) -> str:
-        """The chord of those tasks. Release 0.5.0 removes it when the call succeeds, and earlier ones store none."""
+        """The chord of its `children`. Release 0.5.0 removes it when the call succeeds; earlier ones store none."""
         return stored_text(self.document, "chord_id")
 
 

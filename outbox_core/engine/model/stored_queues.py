@@ -1,14 +1,19 @@
-"""The names of stored queues. They divide an application's queue, so that a claim reads no backlog that must wait.
+"""Build and parse the names of stored queues.
+
+A stored queue is the queue in an effect's document. An application's queue is divided into several, so that a claim
+does not read a backlog that cannot start.
 
 - `QUEUE` is shared by all work that needs none of the others. An empty name means the default queue.
 - `QUEUE#large:` has large calls, which the workers of earlier releases do not consume.
 
 Either name can have one of these suffixes, which makes it a separate queue:
 
-- `#limit:TASK` has the work of one task or bot that has a limit or a batch, or that a worker lacks.
-  The name does not say which, so ask the runtime. Under a limit, every claim needs a permit, even that of a retry.
-- `#limit:#left:CODE` has the work that is left to the workers with a task, or with one version of its `on`.
-- `#limit:#endpoint:DIGEST` has the webhook deliveries to one URL that is busy or held.
+- `#limit:TASK` has the work of one task or bot that has a limit or a batch, or for which a worker has no code. The name
+  does not say which, so ask the runtime. Under a limit, every claim needs a permit, even that of a retry.
+- `#limit:#left:CODE`, a left queue, has work that only the workers with a certain task, or with one version of its
+  `on`, may claim. For example, if worker A claims a call of `invoice` that only worker B's release can run, A moves the
+  call to this queue, and B claims it there.
+- `#limit:#endpoint:DIGEST` has the webhook deliveries to one URL that is busy or on hold.
 """
 
 from __future__ import annotations
@@ -18,7 +23,7 @@ _LEFT = "#left:"
 _LIMIT = "#limit:"
 _LARGE = "#large:"
 ENDPOINT = "#endpoint:"
-"""Begins the key of an endpoint's hold, which is also the suffix of its stored queue."""
+"""The prefix of the key of an endpoint's hold. The same key ends the name of the endpoint's stored queue."""
 
 
 def is_queue_name(name: object) -> bool:
@@ -28,7 +33,7 @@ def is_queue_name(name: object) -> bool:
 
 
 def limited_queue(queue: str, key: str) -> str:
-    """Return the separate queue of a task or bot, or of another `limiter_key`."""
+    """Return the separate queue for `key`, which is the id of a task or bot, or another `limiter_key`."""
     return f"{queue}{_LIMIT}{key}"
 
 
@@ -54,7 +59,7 @@ def endpoint_of(queue: str) -> str:
 
 
 def left_queue(queue: str, code: str) -> str:
-    """Return the stored queue of the work that is left to the workers with a task, or with one version of its `on`."""
+    """Return the stored queue that only the workers with `code` claim. `code` is a task or a version of its `on`."""
     return limited_queue(unlimited_queue(queue), _LEFT + code)
 
 
@@ -74,7 +79,7 @@ def broker_queue(queue: str) -> str:
 
 
 def unlimited_queue(queue: str) -> str:
-    """Return a stored queue without its limit."""
+    """Return a stored queue without its `#limit:` suffix."""
     return queue.partition(_LIMIT)[0]
 
 
@@ -85,12 +90,12 @@ def large_queue(queue: str) -> str:
 
 
 def moved_queue(queue: str, to: str) -> str:
-    """Return the stored queue that corresponds to this one within the application's queue `to`."""
+    """Return the stored queue with the same suffixes as `queue` within the application's queue `to`."""
     return to + queue.removeprefix(broker_queue(queue))
 
 
 def named_queue(queue: str, default_queue: str) -> str:
-    """Return a stored queue under the default queue's name, if it has none."""
+    """Return a stored queue with the default queue's name filled in, if the application's name in it is empty."""
     return queue if broker_queue(queue) else default_queue + queue
 
 
@@ -101,15 +106,16 @@ def queue_label(queue: str, default_queue: str) -> str:
 
 
 def stored_forms(queue: str, default_queue: str) -> tuple[str, ...]:
-    """Return the stored queues that a worker with this default queue claims as one: with and without that name."""
+    """Return the stored queues that a worker claims as one. Its default queue is stored with and without a name."""
     if not default_queue or broker_queue(queue) not in {"", default_queue}:
         return (queue,)
     return moved_queue(queue, ""), moved_queue(queue, default_queue)
 
 
 def queue_prefixes(queue: str) -> tuple[str, str]:
-    """Return the beginnings of the other stored queues of an application's queue, in order."""
+    """Return the prefixes of the large and the separate queues of an application's queue, in sort order."""
     return queue + _LARGE, queue + _LIMIT
 
 
 TICKS_SUFFIX = ".outbox-ticks"
+"""The suffix of the broker queue to which beat sends the periodic checks, called ticks."""

@@ -1,4 +1,4 @@
-"""A value of the result backend. The engine stores some, such as the receipts of merged calls."""
+"""Define a value of the result backend. The engine stores some itself, such as the receipts of merged calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The unit of work whose claims are slowed together, and whose writes tend to fail together."""
+"""Define the group of effects whose writes tend to fail together, and whose claims are therefore slowed together."""
 
 from typing import NamedTuple
 

@@ -1,4 +1,7 @@
-"""What workers record about themselves, for operators and for dividing new work. No claim depends on it."""
+"""Define the reports that workers store about themselves, and answer questions from them.
+
+Operators read the reports, and workers use them to divide new work. The correctness of a claim never depends on one.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +32,10 @@ CODE_FIELDS = (
 RECORD_INTERVAL = timedelta(seconds=10)
 SILENT_AFTER = 3 * RECORD_INTERVAL
 PEER_FOR = 1.5 * RECORD_INTERVAL
-"""How long other workers leave new work to a worker after its last report."""
+"""How long after a worker's last report the other workers count on it to claim its share of new work."""
 
 GONE_AFTER = timedelta(minutes=1)
-"""A schedule or subscription from the code ends once no worker has reported it for this long."""
+"""How long a schedule or subscription from the code lasts after the last worker has reported it."""
 
 WORKER_TTL = timedelta(days=1)
 
@@ -59,34 +62,37 @@ class Service(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerReport:
-    """A worker's description of itself. `name` is Celery's node name, and `worker_id` is stored with its claims.
-
-    `queues` are those that it consumes now. `tasks` are the stored names of its durable tasks. `running` also counts
-    the `ordinary` tasks. `topics` are the kinds of new work that it can watch for, and it is `full` if it has had no
-    free process for a while. If it is `periodic`, `schedules` are the versions of its `app`'s entries.
-    `limits` are those that its code gives to tasks and bots. `declared` are the versions of its tasks' subscriptions,
-    or None in a release that has none.
-    """
+    """A worker's description of itself, which it stores every RECORD_INTERVAL."""
 
     worker_id: str
+    """The id that is stored with its claims."""
     name: str
+    """Celery's node name."""
     queues: Sequence[str]
+    """The queues that it currently consumes."""
     default_queue: str
     tasks: Sequence[str]
+    """The stored names of its durable tasks."""
     pool: str
     concurrency: int
     running: int
+    """How many tasks it is running, including the `ordinary` ones, which are not durable."""
     stopped: bool = False
     topics: Sequence[str] = ()
+    """The kinds of new work that it can watch for."""
     full: bool = False
+    """Whether it has had no free process for a while."""
     ordinary: int = 0
     app: str = ""
     periodic: bool = False
     schedules: Sequence[str] = ()
+    """The versions of its app's schedule entries, if it is `periodic`."""
     limits: Mapping[str, Quota] = field(default_factory=dict)
+    """The limits that its code gives to tasks and bots."""
     batches: Mapping[str, tuple[int, float]] = field(default_factory=dict)
     """The size of each task's or bot's batches, and the seconds for which one waits."""
     declared: Sequence[str] | None = ()
+    """The versions of its tasks' subscriptions, or None in a release that has none."""
     app_name: str = ""
     """The name of its Celery app."""
     broker: str = ""
@@ -94,7 +100,7 @@ class WorkerReport:
     unique: Sequence[str] = ()
     """Its tasks that merge their calls."""
     keyed: Sequence[str] = ()
-    """Its tasks whose calls by name it gives their keys. Release 0.5.0 has none."""
+    """Its tasks for which it computes keys that a sender could not. Release 0.5.0 reports none."""
     parameters: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """The names of its tasks' positional parameters."""
     retentions: Mapping[str, timedelta] = field(default_factory=dict)
@@ -106,7 +112,7 @@ class WorkerReport:
     backends: Sequence[str] | None = ()
     """The digests of its result backends other than "outbox", or None in release 0.5.0."""
     with_lasting_results: Sequence[str] = ()
-    """Some of its tasks whose results in those backends expire later than their calls."""
+    """Some of its tasks whose results in `backends` expire later than their calls."""
     postgres: str | None = ""
     """Its `Settings.postgres_location`, or None in release 0.5.0."""
 
@@ -121,7 +127,7 @@ class WorkerReport:
         return self.backends is None
 
     def consumes(self, queue: str) -> bool:
-        """Return whether the worker takes a queue's tasks. "" is the default queue."""
+        """Return whether the worker consumes a queue. "" is the default queue."""
         return (queue or self.default_queue) in self.queues
 
 
@@ -145,16 +151,19 @@ class Peer:
 
 
 class WorkerStore(Protocol):
-    """Every call may raise TransientError."""
+    """The store of the workers' reports. Its methods may raise TransientError."""
 
     def record(self, report: WorkerReport) -> None:
         """Store a report with the server time, for WORKER_TTL."""
 
     def all(self, without: Collection[str] = ()) -> Sequence[Worker]:
-        """Return the readable records by name, and those of one name oldest first. Fields in `without` are not read."""
+        """Return the readable reports, sorted by name and then oldest first. Fields in `without` are not read."""
 
     def recent(self) -> Sequence[Worker]:
-        """Like `all`, with only `tasks` and `keyed` of CODE_FIELDS. It is cached briefly, and empty without access."""
+        """Return the reports as `all` does, but with only `tasks` and `keyed` of the CODE_FIELDS.
+
+        The result is cached briefly. It is empty if the process is not allowed to read the reports.
+        """
 
     def default_queues(self) -> frozenset[str]:
         """Return the default queues that workers have reported or, without reports, those of the newest calls."""
@@ -167,7 +176,7 @@ class WorkerStore(Protocol):
 
 
 def current_workers(workers: Sequence[Worker]) -> list[Worker]:
-    """Leave out each worker that is gone, if another has since taken its name."""
+    """Return the workers, except those that are not alive and whose name a later worker has taken."""
     latest = {worker.name: worker for worker in workers}
     return [worker for worker in workers if worker.alive or latest[worker.name] is worker]
 
@@ -178,13 +187,16 @@ def default_queue(workers: Sequence[Worker]) -> str:
 
 
 def only_default_queue(store: WorkerStore) -> str:
-    """Return the queue that the API, JSON and metrics call "". There is none if services have different ones."""
+    """Return the queue that the API, JSON and metrics call "", or "" if services have different default queues."""
     first, *others = store.default_queues() or ["celery"]
     return "" if others else first
 
 
 def service_has_task(workers: Sequence[Worker], queue: str, name: str) -> bool:
-    """Return whether the workers with this default queue have a task. If none consumes it now, the last one decides."""
+    """Return whether a worker whose default queue is `queue` has the task `name`.
+
+    Only the live workers that consume the queue count. If there are none, the worker that started last decides.
+    """
     own = [worker for worker in workers if worker.default_queue == queue]
     consumers = [worker for worker in own if worker.alive and worker.consumes(queue)]
     newest = sorted(own, key=lambda worker: worker.started_at)[-1:]
@@ -192,7 +204,11 @@ def service_has_task(workers: Sequence[Worker], queue: str, name: str) -> bool:
 
 
 def belongs_to_sender(store: WorkerStore, name: str, senders_queue: str, own_queue: str) -> bool:
-    """Return whether a call's sender has another default queue than this process, and its workers have the task."""
+    """Return whether a call is meant for the workers of its sender's service, and not for this process's.
+
+    For example, the service `shop` calls `send_invoice`, and a worker of `billing` reads the call. It belongs to `shop`
+    if the two have different default queues, and the workers of `shop` have the task.
+    """
     return senders_queue not in {"", own_queue} and service_has_task(store.recent(), senders_queue, name)
 
 
