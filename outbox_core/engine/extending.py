@@ -1,4 +1,8 @@
-"""The points at which a feature joins the engine."""
+"""Define the interfaces through which features extend the engine, which imports none of them.
+
+A `Kind` checks and runs one kind of work. A `Gate` keeps some work from starting in a worker. A `Companion` is a
+further thread that stores work for its worker.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +25,17 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, kw_only=True)
 class Accepting:
-    """A claim whose jobs are about to be checked."""
+    """A new claim whose jobs are about to be checked, and the data that `Kind.prepare` may use for them."""
 
     claim: Claim
     jobs: Sequence[Job]
     stores: EngineTenants
     group: EngineGroup | None
-    """A handle for all of the claim's tenants. Only a dispatcher has one."""
+    """A store that serves all of the claim's tenants together. It is None outside a dispatcher."""
     pauses: Mapping[str, frozenset[Scope]]
     """The pauses of each tenant, as far as they have been read."""
     known: Mapping[str, object]
-    """What the feature that stored these effects as claimed had already read, by tenant."""
+    """Data by tenant that a feature had read when it stored these effects as claimed, and need not read again."""
 
     def read_missing_pauses(self) -> None:
         """Add the pauses of the claim's tenants that `pauses` lacks."""
@@ -43,12 +47,17 @@ class Accepting:
 
 
 class Kind(Protocol):
-    """Prepares, checks and runs one kind of stored work, such as the calls of tasks.
+    """The code that prepares, checks and runs one kind of stored work, such as the calls of tasks.
 
-    The engine passes on the runtime and the stores that it was given, so a feature's kind receives its own subclasses.
+    After a claim, the engine calls `prepare` once, and `set_policy` and `check` for each job. It then calls `run` or
+    `run_batch` for the jobs that may start, usually in a pool process.
+
+    Each method receives the runtime and the stores that the engine was given, so a feature's kind can rely on its own
+    subclasses of them.
     """
 
     job_class: type[Job]
+    """The class of the jobs that the engine creates for this kind."""
 
     def prepare(self, accepting: Accepting) -> None:
         """Read what `check` needs, once for each claim. Every kind receives all of the claim's jobs."""
@@ -82,31 +91,37 @@ Redirect: TypeAlias = "Callable[[Job], Rerouted | None]"
 
 
 class Gate:
-    """Keeps some work from starting in this worker. This base class lets everything start."""
+    """A filter that keeps some work from starting in this worker. This base class lets everything start."""
 
     def room(self, queue: str, wanted: int) -> int:  # noqa: ARG002 - for subclasses
         """Return how many of the `wanted` effects of a stored queue may be claimed."""
         return wanted
 
     def redirect(self) -> Redirect | None:
-        """Return a function that decides about the jobs of one claim, and may keep what it reads for that claim."""
+        """Return a function that decides which jobs of one claim go to other workers, or None if none do.
+
+        It is called for each claim, so the function may cache what it reads.
+        """
         return None
 
     def admit(self, jobs: list[Job]) -> list[Job]:
-        """Return those of a claim's checked jobs that may start, and finish the others."""
+        """Return the checked jobs of a claim that may start. The gate must finish the other jobs itself."""
         return jobs
 
     def note_ended(self, job: Job, duration_s: float) -> str:  # noqa: ARG002 - for subclasses
-        """Note that a job has run. Return the stored queue that has room again as a result, or ""."""
+        """Record that a job has ended. Return the stored queue from which more may be claimed as a result, or ""."""
         return ""
 
 
 class Companion(Protocol):
-    """A feature's thread that stores effects as claimed. A worker that stops waits for it before the last write."""
+    """A feature's thread that stores new effects as already claimed by its worker.
+
+    A worker that is stopping waits for the thread before it makes its last write.
+    """
 
     @property
     def loop(self) -> Loop:
         """The thread, which starts and stops with those of the dispatcher."""
 
     def note_polled(self, polled: Polled) -> None:
-        """Take the result of a poll. Never blocks."""
+        """Receive the result of a poll. It must not block."""

@@ -1,4 +1,7 @@
-"""What the engine needs from its process: the clock, hints, tasks, limits and telemetry."""
+"""Define what the engine needs from its process: the clock, hints, tasks, limits and telemetry.
+
+The engine identifies both tasks and bots by a `bot_id`. That of a task is derived from its Celery name.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,10 @@ def no_scope(_name: str, _run_id: str) -> AbstractContextManager[None]:
 
 @lru_cache(maxsize=10_000)
 def _of_each_tenant(bot_id: str) -> Quota:
-    """A batch without a limit needs a permit only so that one worker takes all of it."""
+    """Return a quota that limits nothing, for a batched task that has no limit.
+
+    Its calls need a permit only so that one worker claims a tenant's whole batch.
+    """
     return Quota(bot_id, per_tenant=True)
 
 
@@ -74,27 +80,31 @@ def _never() -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineRuntime:
-    """The engine's dependencies in one process.
-
-    `worker` identifies this process in effects. `stopping` returns True during shutdown. `log_throttle` limits repeated
-    alarms, and `meters` and `spans` record telemetry.
-    """
+    """The engine's dependencies in one process. Tests replace them, for example with a virtual clock."""
 
     clock: Clock
     entropy: Entropy
+    """The source of randomness."""
     hints: Hints
+    """The receiver of notices about new work."""
     interrupt: Interrupt = field(default_factory=Interrupt)
+    """The means of enforcing time limits on the application's code."""
     limits: Limits = field(default_factory=Limits)
+    """The deployment's settings for sizes and times. For the rate or concurrency of a task, see `quota`."""
     log_throttle: LogThrottle = field(default_factory=LogThrottle)
+    """The filter that limits repeated alarms."""
     meters: Meters = field(default_factory=Meters)
     spans: Spans = field(default_factory=Spans)
     worker: str = "local"
+    """The id of this process, which its claims store in effects."""
     stopping: Callable[[], bool] = _never
+    """Returns True during shutdown."""
     scope: RunScope = no_scope
     kinds: Callable[[], Mapping[str, Kind]] = dict
     """Returns the kinds of work that this process can run, under TASK and LAUNCH."""
     tasks: EngineTasks = field(default_factory=dict[str, EngineTask])
     controls: KnownControls = field(default_factory=KnownControls)
+    """This process's copy of the holds and overrides that are stored for limits."""
     checks_without_app: Checks = field(default_factory=Checks)
 
     @property
@@ -107,12 +117,12 @@ class EngineRuntime:
 
     @property
     def checks(self) -> Checks:
-        """That app's response to failed checks. Without an app, they only warn."""
+        """How this process's Celery app responds to failed checks. Without an app, they only warn."""
         return getattr(self.tasks, "checks", self.checks_without_app)
 
     @property
     def default_queue(self) -> str:
-        """The name of that app's default queue, or ""."""
+        """The default queue of this process's Celery app, or "" without an app."""
         return getattr(self.tasks, "default_queue", "")
 
     def kind(self, effect: Effect) -> Kind:
@@ -120,11 +130,11 @@ class EngineRuntime:
         return self.kinds()[LAUNCH if effect.call is None else TASK]
 
     def needs_transaction(self, finished: Finished) -> bool:
-        """Return whether a kind of work stores something together with this outcome."""
+        """Return whether any kind of work must store something in one transaction with this job's outcome."""
         return any(kind.needs_transaction(finished) for kind in self.kinds().values())
 
     def named_queue(self, queue: str) -> str:
-        """Return a stored queue under the name of this process's default queue, if it has none."""
+        """Return a stored queue with this process's default queue filled in, if it names no queue."""
         return named_queue(queue, self.default_queue)
 
     def handler(self, bot_id: str) -> Handler | None:
@@ -143,7 +153,7 @@ class EngineRuntime:
         return NO_FLOW if handler is None else handler.flow
 
     def quota(self, bot_id: str) -> Quota | None:
-        """Return the limit of a bot or task, without overrides, or None if its calls need no permit."""
+        """Return the limit of a bot or task without operators' overrides, or None if its calls need no permit."""
         flow = self.flow(bot_id)
         quota = flow.quota(bot_id)
         if self.controls.stored.restricts(quota):

@@ -1,4 +1,4 @@
-"""Moving effects into and out of the paused state."""
+"""Move effects into and out of the paused state in MongoDB."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Pausing(EffectCollections):
 
 
 def unrunnable_filter(calls: Unrunnable) -> dict[str, Any]:
-    """Return the filter for these calls. It leaves out the revoked ones, which any worker can end."""
+    """Return the filter that matches `calls`. It excludes revoked calls, because any worker can end them."""
     query = {"kind": TASK, "queue": calls.queue or None, "bot_id": calls.bot_id, "revoked": {"$ne": True}}
     if calls.pause and is_id(calls.pause.tenant_id):
         query["tenant_id"] = calls.pause.tenant_id
@@ -58,7 +58,7 @@ def unrunnable_filter(calls: Unrunnable) -> dict[str, Any]:
 
 
 def _selected_by(scope: Scope, default_queue: str) -> dict[str, Any]:
-    """Return the filter that corresponds to `Scope.holds_task`."""
+    """Return the filter for the tasks that a pause applies to. It must agree with `Scope.holds_task`."""
     if scope.kind is PauseKind.SUBSCRIPTION:
         return {"origin.sub_id": scope.name, "origin.shared": {"$ne": True}}
     if scope.kind is PauseKind.BOT:

@@ -1,4 +1,4 @@
-"""The stored form of pauses."""
+"""Decode the stored documents of pauses."""
 
 from __future__ import annotations
 
@@ -18,20 +18,17 @@ if TYPE_CHECKING:
 PAUSES = "pauses"
 
 IS_OVER = {"$and": [{"$eq": [{"$type": "$until"}, "date"]}, {"$lte": ["$until", "$$NOW"]}]}
-"""The expression for whether a pause's duration has passed."""
+"""The MongoDB expression for whether a pause has reached its end time."""
 
 TENANT_MARKED = ("tenant_slots", "trigger_cursors")
-"""The collections in which a paused tenant's document is marked."""
+"""The collections in which a tenant's document gets a field that marks it as paused."""
 
 SUBSCRIPTION_KINDS = (PauseKind.SUBSCRIPTION, PauseKind.BOT)
-"""The kinds of pause that are marked on subscriptions."""
+"""The kinds of pause that are also marked in the documents of subscriptions."""
 
 
 class PauseDocument(StoredDocument):
-    """A pause. A lifted one is kept with `lifted_at`, because in-flight effects may still be paused.
-
-    `over` is not stored: the store computes it when it reads lifted pauses.
-    """
+    """The stored form of a pause."""
 
     kind: Text
     tenant_id: Text = ""
@@ -41,7 +38,9 @@ class PauseDocument(StoredDocument):
     why: Text = ""
     until: datetime | None = None
     lifted_at: datetime | None = None
+    """When it was lifted. The document is kept, because workers may still pause effects that they had claimed."""
     over: bool = False
+    """See `LiftedPause.over`. It is not stored: the store computes it when it reads lifted pauses."""
 
 
 def active_pauses(documents: Iterable[Mapping[str, Any]], consumers: Iterable[Mapping[str, Any]]) -> list[Pause]:
@@ -77,7 +76,7 @@ def lifted_pauses(documents: Iterable[Mapping[str, Any]]) -> list[LiftedPause]:
 
 
 def _decoded(documents: Iterable[Mapping[str, Any]]) -> Iterator[tuple[Scope, PauseDocument]]:
-    """Skip malformed documents."""
+    """Yield the scope and the decoded form of each document, and skip the malformed ones."""
     for document in documents:
         try:
             stored = PauseDocument.model_validate(document)
@@ -88,7 +87,10 @@ def _decoded(documents: Iterable[Mapping[str, Any]]) -> Iterator[tuple[Scope, Pa
 
 
 def scopes_of(documents: Iterable[Mapping[str, Any]]) -> list[Scope]:
-    """Read scopes from the keys only, so that a malformed pause still applies. Skip keys of an unknown format."""
+    """Return the scopes of pause documents, and skip ids of an unknown format.
+
+    Only the ids are read, so that a pause with malformed fields still applies.
+    """
     scopes = []
     for document in documents:
         with suppress(ValueError, InvalidInputError):
@@ -98,5 +100,5 @@ def scopes_of(documents: Iterable[Mapping[str, Any]]) -> list[Scope]:
 
 
 def scopes_for_tenant(scopes: Iterable[Scope], tenant_id: str) -> frozenset[Scope]:
-    """Return the scopes of a tenant, its subscriptions and its bots, and of bots for all tenants."""
+    """Return the scopes that apply to a tenant, including those for all tenants, but not those of consumers."""
     return frozenset(scope for scope in scopes if scope.kind is not PauseKind.CONSUMER and scope.applies_to(tenant_id))

@@ -1,4 +1,4 @@
-"""Read the active pauses."""
+"""Read the active pauses from MongoDB."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ ACTIVE: dict[str, Any] = {"lifted_at": None}
 
 
 class MongoPauseReads:
-    """Implements `PauseReads`."""
+    """The MongoDB implementation of `PauseReads`."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
         self._pauses = self._database[PAUSES]
 
     def all(self) -> Sequence[Pause]:
-        """Malformed documents are skipped."""
+        """Return the active pauses, and skip malformed documents."""
         with translated():
             documents = list(self._pauses.find(ACTIVE).hint("_id_").batch_size(_BATCH))
             consumers = self._paused_consumers()

@@ -1,4 +1,7 @@
-"""Pauses and their scopes. Paused work is kept, and continues when resumed.
+"""Define pauses and their scopes, and decide which work a pause applies to.
+
+A scope is the target of a pause, such as a tenant, a task or a queue. To lift a pause is to end it. Paused work is
+kept, and continues when the pause is lifted.
 
 Events can always be appended. A paused tenant is not drained and runs no effects. Effects of a paused subscription or
 bot are created and wait. A paused consumer keeps its cursor.
@@ -28,7 +31,7 @@ class PauseKind(StrEnum):
     BOT = "bot"
     CONSUMER = "consumer"
     PATTERN = "pattern"
-    """The tasks whose names match."""
+    """The tasks whose names match a pattern, such as `shop.*`."""
     QUEUE = "queue"
     """The tasks of a queue."""
 
@@ -37,6 +40,7 @@ TASK_KINDS = (PauseKind.BOT, PauseKind.PATTERN, PauseKind.QUEUE)
 """The kinds that select tasks, in one tenant or in all. A task is paused by name as a bot is."""
 
 HOLDING_TASKS = (*TASK_KINDS, PauseKind.SUBSCRIPTION)
+"""The kinds of pause, other than that of a whole tenant, that can keep a task from starting."""
 
 _NAMES = {PauseKind.PATTERN: re.compile(r"[^\s|\[\]]{1,200}"), PauseKind.QUEUE: re.compile(r"[^|#]{1,255}")}
 
@@ -48,19 +52,18 @@ NOT_RECORDED = "(not recorded)"
 """Placeholder for the operator and reason of a consumer pause that did not record them."""
 
 PAUSE_COPY_AGE = timedelta(milliseconds=1_250)
-"""How long a worker may claim on the pauses that its last poll read."""
+"""How long a worker's claims may rely on the pauses that its last poll read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The target of a pause. `name` is "" for a tenant; `tenant_id` is "" for one of TASK_KINDS in all tenants.
-
-    It is ALL_TENANTS for a declared or shared subscription in all tenants.
-    """
+    """The target of a pause."""
 
     kind: PauseKind
     tenant_id: str = ""
+    """Its tenant. For all tenants, it is "" in TASK_KINDS, and ALL_TENANTS for a declared or shared subscription."""
     name: str = ""
+    """The id, pattern or queue that is paused. It is "" in the pause of a tenant."""
 
     def __post_init__(self) -> None:
         for field in ("tenant_id", "name"):
@@ -86,12 +89,12 @@ class Scope:
         return f"{self.kind.value} {self.name} {tenants}"
 
     def applies_to(self, tenant_id: str) -> bool:
-        """Return whether it is a pause in this tenant, or in all."""
+        """Return whether the scope is in this tenant, or in all tenants."""
         return self.tenant_id in {tenant_id, "", ALL_TENANTS}
 
     @property
     def as_tasks(self) -> str:
-        """What it holds, for an operator who has only tasks."""
+        """Its description for an operator who uses only tasks. It says "task" instead of "bot"."""
         if self.kind not in TASK_KINDS:
             return str(self)
         noun = {PauseKind.BOT: "task", PauseKind.PATTERN: "every task matching", PauseKind.QUEUE: "queue"}[self.kind]
@@ -99,11 +102,11 @@ class Scope:
 
     @property
     def regex(self) -> str:
-        """The expression for the names that a pattern matches."""
+        """The regular expression for the task names that a pattern matches."""
         return "^" + re.escape(re.sub(r"\*+", "*", self.name)).replace(r"\*", ".*").replace(r"\?", ".") + "$"
 
     def holds_task(self, name: str, queue: str) -> bool:
-        """Return whether it selects a task with this name and queue. The outbox's own tasks are paused only by name."""
+        """Return whether it pauses a task with this name and queue. Built-in tasks are paused only by their name."""
         if self.kind is PauseKind.BOT:
             return self.name == task_bot_id(name)
         if self.kind not in _NAMES or is_built_in(name):
@@ -122,7 +125,7 @@ class Scope:
 
     @property
     def auditor(self) -> str:
-        """The tenant under which it is audited."""
+        """The tenant whose audit log records it."""
         return self.tenant_id or ALL_TENANTS
 
     def audit_key(self, code: str, operation: str) -> str:
@@ -139,9 +142,10 @@ def _is_name(kind: PauseKind, name: object) -> bool:
 
 
 def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
-    """Return a bot's scope for one tenant, or all if None. An empty id, as from an unset variable, is rejected.
+    """Return the scope of a task or bot in one tenant, or in all if `tenant_id` is None.
 
-    A task's name need not be a valid id. One with spaces is rejected, because it is more likely a quoting mistake.
+    An empty id is rejected, because it may come from an unset variable. A task's name need not be a valid id, but one
+    with spaces is rejected, because it is more likely a quoting mistake.
     """
     name = as_id(bot_id)
     if isinstance(name, str) and name and name.isprintable() and " " not in name:
@@ -151,7 +155,7 @@ def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
-    """An active pause, with its start time, operator and reason. Workers lift it once it has lasted `until` a time."""
+    """An active pause, with its start time, operator and reason. If it has an `until`, workers lift it at that time."""
 
     scope: Scope
     at: datetime
@@ -162,11 +166,12 @@ class Pause:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LiftedPause:
-    """A subscription or bot pause lifted at `at`. Until it is `over`, workers may still pause effects for it."""
+    """A pause of a subscription or bot that was lifted at the time `at`."""
 
     scope: Scope
     at: datetime
     over: bool
+    """Whether it was lifted long enough ago that no worker can still pause effects for it."""
 
 
 MARKS = {PauseKind.TENANT: "paused_at", PauseKind.SUBSCRIPTION: "paused_at", PauseKind.BOT: "bot_paused_at"}
@@ -176,13 +181,16 @@ SUBSCRIPTION_MARKS = (MARKS[PauseKind.SUBSCRIPTION], *BOT_MARKS)
 
 
 def mark_of(scope: Scope) -> str:
-    """Return the field that marks this pause. Each scope has its own, so resuming one leaves the others."""
+    """Return the field that marks a paused tenant or subscription.
+
+    Each scope has a separate field, so that lifting one pause does not remove the mark of another.
+    """
     everywhere = scope.kind is PauseKind.BOT and not scope.tenant_id
     return EVERYWHERE_MARK if everywhere else MARKS[scope.kind]
 
 
 def scopes_of_subscription(tenant_id: str, sub_id: str, bot_id: str) -> tuple[Scope, ...]:
-    """Return every scope that can pause a subscription. For ALL_TENANTS, those of single tenants are left out."""
+    """Return every scope that can pause a subscription. For ALL_TENANTS, the scopes of single tenants are omitted."""
     if tenant_id == ALL_TENANTS:
         return Scope(PauseKind.SUBSCRIPTION, tenant_id, sub_id), Scope(PauseKind.BOT, "", bot_id)
     return (
@@ -193,21 +201,22 @@ def scopes_of_subscription(tenant_id: str, sub_id: str, bot_id: str) -> tuple[Sc
 
 
 class Unrunnable(NamedTuple):
-    """The calls of a task in a stored queue that a `pause` holds or, without one, that a worker has no code for."""
+    """The calls of one task in one stored queue that a worker cannot run."""
 
     queue: str
     bot_id: str
     pause: Scope | None = None
+    """The pause that applies to them, or None if the reason is that the worker has no code for the task."""
 
 
 def holds(pauses: Iterable[Scope], sub_id: str, bot_id: str) -> bool:
-    """Return whether any of a tenant's subscription or bot pauses covers an effect, even of a removed subscription."""
+    """Return whether any of a tenant's pauses names this subscription or bot. The subscription need not exist."""
     names = {PauseKind.SUBSCRIPTION: sub_id, PauseKind.BOT: bot_id}
     return any(scope.name == names.get(scope.kind) for scope in pauses)
 
 
 def holds_tenant(pauses: Iterable[Scope]) -> bool:
-    """Return whether any of a tenant's pauses is of the tenant itself."""
+    """Return whether any of a tenant's pauses applies to the whole tenant."""
     return any(scope.kind is PauseKind.TENANT for scope in pauses)
 
 
@@ -217,7 +226,7 @@ def may_hold_tasks(scopes: Iterable[Scope], tenant_id: str) -> bool:
 
 
 class PauseReads(Protocol):
-    """The active pauses of all tenants. The engine obeys pauses, and operators set and lift them."""
+    """The reader of all tenants' active pauses. The engine only obeys pauses; operators set and lift them."""
 
     def all(self) -> Sequence[Pause]:
         """Return all active pauses, including those of consumers, sorted by kind, tenant and name."""
