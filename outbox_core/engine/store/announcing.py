@@ -1,4 +1,7 @@
-"""The change streams that announce new work."""
+"""The change streams that announce new work to a worker.
+
+An announcement only makes work start sooner. If one is lost, the poll in `polling.py` finds the work.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ _EFFECT_FIELDS = ("tenant_id", "bot_id", "queue", "state", "not_before", "create
 
 
 class Watched(StrEnum):
-    """What a worker can watch for inserts."""
+    """A collection that a worker can watch for inserts."""
 
     EFFECTS = "trigger_effects"
     EVENTS = "board_events"
@@ -42,24 +45,31 @@ class Watched(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Inserted:
-    """A new document. An effect is either `blocked` by its ordering key, or due in `queue` after `delay_s`."""
+    """The announcement of a new document, or of an existing effect that was woken."""
 
     tenant_id: str
     queue: str = ""
+    """The effect's stored queue."""
     delay_s: float = 0.0
+    """How long after its creation the effect is due."""
     blocked: bool = False
+    """Whether the effect waits for its ordering key, and so cannot be claimed yet."""
     effect_id: str = ""
     bot_id: str = ""
     is_unique: bool = False
     staged: StagedKey | None = None
+    """The key of staged work, which a worker must still merge or number; see `engine/keys/staged.py`."""
     as_inserted: Any = field(default=None, compare=False, repr=False)
-    """The effect's document, if it is small. Its claim then needs no read."""
+    """The effect's document, if it is small. A worker can then claim the effect without reading it."""
 
 
 class Announcing:
-    """Each stream yields batches from now on. The first batch is empty, and others may be.
+    """Opens change streams, each of which yields batches of the changes made after it was opened.
 
-    Every call may raise TransientError, or another OutboxError if the deployment or the user does not allow it.
+    The first batch is empty, and shows that the stream is open. Later batches may be empty too.
+
+    Every call may raise TransientError, or another OutboxError if the deployment or the database user does not allow
+    change streams.
     """
 
     def __init__(self, database: Database[dict[str, Any]], timeout: timedelta) -> None:
@@ -67,7 +77,10 @@ class Announcing:
         self._await_ms = max(1, int(timeout.total_seconds() * 1000 / 2))
 
     def watch_effects(self, queues: Collection[str], *, events: bool = False) -> Generator[Sequence[Inserted]]:
-        """Yield the new and the woken effects of these queues and, with `events`, the staged events."""
+        """Yield the new and the woken effects of these queues and, with `events`, the staged events.
+
+        An effect is woken when an update makes it due and sets its WOKEN field, for example to deliver a signal.
+        """
         waiting = {
             "operationType": "insert",
             "fullDocument.state": {"$in": [State.PENDING.value, State.BLOCKED.value]},
@@ -107,6 +120,7 @@ class Announcing:
 
 
 def _woken_in(queues: Collection[str]) -> re.Pattern[str]:
+    """Return the pattern for the values of WOKEN that name a stored queue of one of these queues."""
     names = "|".join(map(re.escape, queues))
     others = "|".join(map(re.escape, queue_prefixes("")))
     return re.compile(rf"^\d+\|({names})($|{others})")

@@ -1,4 +1,4 @@
-"""The reads and fenced updates on which the MongoDB effect store is built."""
+"""The base class of the MongoDB effect store, with the reads and updates that its parts share."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 READ_BATCH = {EFFECTS: 1_000, RUNS: 200}
-"""Documents per command. A run record may hold a result of 64 KiB."""
+"""How many documents one command reads. Run records get a smaller batch, because each may have a result of 64 KiB."""
 
 
 class EffectCollections:
-    """Access to a tenant's documents in trigger_effects and runs."""
+    """Access to a tenant's documents in the collections `trigger_effects` and `runs`."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class EffectCollections:
         entropy: Entropy,
         others: Sequence[str] = (),
     ) -> None:
-        """The methods of `EffectWriter` also cover the tenants in `others`."""
+        """Create a store for `tenant_id`. The methods of `EffectWriter` also cover the tenants in `others`."""
         self._tenant = tenant_id
         self._others = others
         self._tenants: str | dict[str, Any] = {"$in": [tenant_id, *others]} if others else tenant_id
@@ -72,10 +72,11 @@ class EffectCollections:
         latest: bool = False,
         **options: Any,  # noqa: ANN401 - the options of MongoDB's find command
     ) -> Sequence[dict[str, Any]]:
-        """Return the documents that match a filter. If `lenient`, damaged ones are decoded as far as possible.
+        """Return the documents that match a filter.
 
-        Without `batch_size`, MongoDB needs a second command for more than 101 documents. `latest` includes writes that
-        are not on a majority yet.
+        With `lenient`, damaged documents are decoded as far as possible. With `latest`, the read includes writes that
+        have not reached a majority of the replica set yet. Without the option `batch_size`, MongoDB needs a second
+        command for more than 101 documents.
         """
         documents = self._effects if collection == EFFECTS else self._database[collection]
         if latest:
@@ -86,7 +87,7 @@ class EffectCollections:
             return list(documents.find(query, fields, **options))
 
     def _move(self, edge: Edge, effect_ids: Iterable[Any], values: TransitionValues, claim_id: str = "") -> int:
-        """Apply a transition to those of the effects that can take it, and return their number."""
+        """Apply a state transition to the given effects that meet its conditions, and return their number."""
         ids = list(effect_ids)
         if not ids:
             return 0
@@ -122,7 +123,7 @@ class EffectCollections:
             )
 
     def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Mapping[str, Any]]) -> None:
-        """Set the fields of the documents with these ids and tenants, and create those that are missing."""
+        """Upsert each of `changes` by its `_id` and `tenant_id`. Other fields of an existing document are kept."""
         writes = [
             UpdateOne({"_id": one["_id"], "tenant_id": one["tenant_id"]}, {"$set": one}, upsert=True, hint=BY_ID)
             for one in changes
@@ -150,6 +151,7 @@ class EffectCollections:
         return {document["_id"]: document for document in found}
 
     def _require_own(self, task: NewTask) -> None:
+        """Raise unless the task belongs to one of the store's tenants."""
         if task.tenant_id not in self._others:
             require_own(self._tenant, task.tenant_id, "a task")
 
@@ -157,7 +159,10 @@ class EffectCollections:
         return estimated_now(self._database)
 
     def _locked(self, effects: Iterable[Mapping[str, Any]]) -> Sequence[Any]:
-        """Return the ids of the unique tasks that an open transaction holds. A grouped write leaves them out."""
+        """Return the ids of the unique tasks among `effects` that an open transaction has locked.
+
+        A write to several effects must omit them, or it would wait for the transaction.
+        """
         return list(locked_ids(self._effects, self._tenants, effects))
 
     def _write_claimed(self, effect_ids: Iterable[str], write: Callable[[], _T], *, had_conflict: bool) -> _T:
@@ -166,19 +171,24 @@ class EffectCollections:
         return unless_locked(self._effects, query, write, check_first=had_conflict)
 
     def _in(self, transaction: Transaction | None, collection: str) -> Collection[dict[str, Any]]:
+        """Return a collection of the transaction's database or, without a transaction, of the store's database."""
         documents: Collection[dict[str, Any]] = (self._database if transaction is None else transaction.database)[
             collection
         ]
         return documents
 
     def _task(self, task_id: str) -> dict[str, Any]:
+        """Return the filter for the tenant's task with this id."""
         return {"_id": {"$in": [task_key(self._tenant, task_id)]}, "tenant_id": self._tenant}
 
 
 def first_of_tenant(
     collection: str, name: str, joined: tuple[str, str], stages: Sequence[Mapping[str, Any]], fields: Sequence[str]
 ) -> dict[str, Any]:
-    """Return a stage that joins the first document with the same tenant and the same value in two fields."""
+    """Return a `$lookup` stage that joins, as `name`, the first matching document of the same tenant.
+
+    `joined` names the local and the foreign field that must be equal, and `stages` can narrow the match.
+    """
     own = {"$match": {"$expr": {"$eq": ["$tenant_id", "$$tenant"]}}}
     pipeline = [own, *stages, {"$limit": 1}, {"$project": dict.fromkeys(fields, 1)}]
     join = {"localField": joined[0], "foreignField": joined[1], "let": {"tenant": "$tenant_id"}}

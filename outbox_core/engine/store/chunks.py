@@ -1,4 +1,4 @@
-"""The chunks of large calls."""
+"""Store and read chunks, the pieces of arguments and results that are too large for an effect's document."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.chunks import Chunk
 
 CHUNKS = "chunks"
-"""The collection, and the field in which an effect or a chord's document lists its chunks."""
+"""The name of the collection, and of the field in which an effect or a chord lists the ids of its chunks."""
 
 KEPT_UNTIL = "kept_until"
 _CHARS_PER_WRITE = 4_000_000
@@ -30,7 +30,7 @@ _CHARS_PER_WRITE = 4_000_000
 def unlisted_chunks(
     database: Database[dict[str, Any]], chunk_ids: Iterable[str], session: ClientSession | None = None
 ) -> set[str]:
-    """Return those of the chunks that no effect or chord lists. Raises the driver's errors."""
+    """Return the given ids that no effect or chord lists among its chunks. Raises the driver's errors."""
     unlisted = set(chunk_ids)
     for name in (EFFECTS, CHORDS):
         if unlisted:
@@ -43,11 +43,14 @@ def unlisted_chunks(
 
 
 class ChunkWrites(EffectCollections):
-    """The methods of `EffectStore` for chunks. They join no transaction, so calls that share one do not conflict."""
+    """The methods of `EffectStore` for chunks.
+
+    Chunks are written outside any transaction, so that two calls with the same chunk do not conflict.
+    """
 
     def store_chunks(self, chunks: Iterable[Chunk], keep: timedelta = CHUNK_CHECK) -> None:
         times = {"check_at": self._now() + keep}
-        if keep > CHUNK_CHECK:  # A later write must not shorten this.
+        if keep > CHUNK_CHECK:  # A later write resets `check_at`, but must not shorten `keep`.
             times[KEPT_UNTIL] = times["check_at"]
         documents = []
         size = 0

@@ -1,4 +1,14 @@
-"""Claiming due effects on MongoDB."""
+"""Claim due effects on MongoDB, and release claimed ones.
+
+A claim has up to three steps:
+
+1. Read the candidates, which are the first due effects of a queue.
+2. Write a new `claim_id` and a lease to the chosen candidates that are still pending and due.
+3. Read back the effects that have the `claim_id`, unless the write has already shown which they are.
+
+Only the second step decides who gets an effect. If workers A and B both read `send_invoice` as a candidate and A writes
+first, B's write does not match it. If A then dies, `reclaiming.py` makes the call pending when its lease has expired.
+"""
 
 from __future__ import annotations
 
@@ -43,21 +53,25 @@ if TYPE_CHECKING:
 
 
 _Returned = list[RawBSONDocument] | int
+"""The result of a claim's write: the claimed documents, or only their number if they must be read back."""
 
 _SINGLE_WINDOW = 16
-"""A claim of one effect takes the first free one among this many, so that concurrent claims rarely fail."""
+"""How many candidates a claim of one effect reads. It claims the first free one, so concurrent claims rarely fail."""
 
 _DUE_MS = {"$convert": {"input": "$not_before", "to": "long", "onError": None}}
 _CANDIDATE = {"runs_alone": 1, "now": NOW, "due_ms": _DUE_MS}
 _SEARCHED = 2_000
+"""How many effects are searched at each end of a queue when some tasks must be skipped."""
+
 _READ_BACK_DELAY = 0.25
 
 
 def _split_at_tie(chosen: Sequence[Any], candidates: Sequence[Mapping[str, Any]]) -> list[Sequence[Any]]:
-    """Return the groups of ids in which a claim of one effect looks, one after the other.
+    """Split the ids into the groups that a claim of one effect tries, one after the other.
 
-    The queue has effects that are due in the same millisecond in the order stored, but a claim sorts them by id. So the
-    first group ends with the first such effect, and the others are tried only if that group has been claimed.
+    The queue's index lists effects that are due in the same millisecond in the order in which they were stored, but the
+    claim's write sorts them by id. To keep the stored order, the first group ends with the first effect of a tie. The
+    second group is tried only if other workers have claimed all of the first.
     """
     due_times = [candidate.get("due_ms") for candidate in candidates if candidate["_id"] in chosen]
     for count, (earlier, later) in enumerate(pairwise(due_times), start=1):
@@ -67,7 +81,7 @@ def _split_at_tie(chosen: Sequence[Any], candidates: Sequence[Mapping[str, Any]]
 
 
 class Claiming(EffectCollections):
-    """Claims effects."""
+    """The methods of `EffectStore` that claim and release effects."""
 
     def claim_due(  # noqa: PLR0913 - as in the protocol
         self,
@@ -152,7 +166,10 @@ class Claiming(EffectCollections):
     def _claim_unchanged(
         self, query: dict[str, Any], update: list[dict[str, Any]], inserted: Sequence[dict[str, Any]]
     ) -> _Returned:
-        """Claim the effects that are exactly as they were inserted. If all are, they need not be read back."""
+        """Claim the effects whose documents still equal `inserted`, the copies from the change stream.
+
+        If all of them do, return the claimed documents, which saves reading them back. Otherwise return the count.
+        """
         is_unchanged = {"$in": ["$$ROOT", {"$literal": inserted}]}
         write = self._effects.update_one if len(inserted) == 1 else self._effects.update_many
         count = write({**query, "$and": [{"$expr": is_unchanged}]}, update, hint=BY_ID).modified_count
@@ -161,10 +178,11 @@ class Claiming(EffectCollections):
         return [RawBSONDocument(bson.encode({**one, "claims": 1, "due_at": one["not_before"]})) for one in inserted]
 
     def _write_claim(self, query: dict[str, Any], update: list[dict[str, Any]], *, single: bool) -> _Returned:
-        """Claim the oldest match or all matches. Returns the claimed documents, or a count to read back.
+        """Claim the first match if `single`, or else all matches. Return the documents, or a count to read back.
 
-        Drivers do not retry `update_many`, and it can apply late. CLAIM_ARRIVAL and CLAIM_WRITE_TIME bound how late, so
-        that a worker can find out what a claim with a lost response took (E43).
+        Drivers do not retry `update_many`, and the server may apply it after the worker has stopped waiting.
+        CLAIM_ARRIVAL and CLAIM_WRITE_TIME limit that delay, so a worker whose response was lost can wait, and then read
+        which effects it has claimed (E43).
         """
         if not single:
             return self._effects.update_many(query, update, hint=BY_ID).modified_count
@@ -179,6 +197,7 @@ class Claiming(EffectCollections):
         return 1 if "\N{REPLACEMENT CHARACTER}".encode() in encoded else [RawBSONDocument(encoded)]
 
     def _unlocked(self, reserved: Reservation) -> list[Mapping[str, Any]]:
+        """Return the rows of a reservation, except those that an open transaction has locked."""
         suspects = [row["_id"] for row in reserved.rows if row.get("may_be_locked")]
         locked = list(locked_among(self._effects, self._tenants, suspects))
         return [row for row in reserved.rows if row["_id"] not in locked]
@@ -194,7 +213,7 @@ class Claiming(EffectCollections):
     ) -> list[dict[str, Any]]:
         """Return a queue's due pending effects in order, with the server time."""
         query = self._due_filter(in_queue, suspects=suspects)
-        if slowed:  # These calls are not set aside, so the search must not stop at the ends of the queue.
+        if slowed:  # Unlike skipped calls, these are never moved away, so the whole queue is searched.
             names = [{"tenant_id": work.tenant_id, "bot_id": work.bot_id} for work in slowed]
             query["$nor"] = [*query.get("$nor", ()), *names]
         if not skipped:
@@ -214,6 +233,7 @@ class Claiming(EffectCollections):
         return [one for one in found if one["_id"] not in locked]
 
     def _claim_filter(self, chosen: Sequence[Any], read_at: datetime) -> dict[str, Any]:
+        """Return the filter of a claim's write. It matches nothing once CLAIM_ARRIVAL has elapsed since `read_at`."""
         found = edge_filter(states.CLAIM, self._tenants, chosen)
         in_time = {"$lt": [NOW, {"$add": [read_at, int(CLAIM_ARRIVAL.total_seconds() * 1000)]}]}
         return {**found, "$expr": {"$and": [found["$expr"], in_time]}}
@@ -227,7 +247,11 @@ class Claiming(EffectCollections):
         *,
         unclear: bool,
     ) -> tuple[list[Effect], int]:
-        """Decode the documents in `returned`, or read them from a majority if it is a count, until the deadline."""
+        """Return the claimed effects, and the number of malformed ones that were dead-lettered.
+
+        If `returned` is only a count, the documents are read from a majority. `unclear` means that the write's response
+        was lost. Transient errors are retried until `deadline`.
+        """
         while True:
             try:
                 if unclear:
@@ -264,6 +288,7 @@ class Claiming(EffectCollections):
             return list(raw(self._effects).find(query).hint(BY_ID).batch_size(len(chosen) + 1))
 
     def _decode(self, claim_id: str, documents: Sequence[RawBSONDocument]) -> tuple[list[Effect], int]:
+        """Decode claimed documents, and dead-letter the malformed ones. Return the effects and the malformed count."""
         effects = []
         malformed = []
         for document in documents:
@@ -292,6 +317,7 @@ class Claiming(EffectCollections):
         return recorded | self._marked_in_events(set(ids) - recorded)
 
     def _marked_in_events(self, launch_ids: set[str]) -> set[str]:
+        """Return the launches that their events list as successful; see LAUNCHED."""
         if not launch_ids:
             return set()
         keys = sorted({event_key for event_key, _name in map(split_launch_id, launch_ids)})

@@ -1,4 +1,4 @@
-"""The one command that stores outcomes with what follows them; see `engine/settle/combined.py`."""
+"""Store outcomes and the calls that follow them in one command; see `engine/settle/combined.py`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _NOT_REVOKED = {"revoked": {"$ne": True}}
 
 
 class CombinedWrites(OutcomeWrites):
-    """The methods of `EffectWriter` for that command."""
+    """The methods of `EffectWriter` that store outcomes, insert calls and resume waiting callers together."""
 
     def suspended_tasks(self, effect_ids: Collection[str]) -> Mapping[str, SuspendedTask]:
         query: dict[str, Any] = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants, **_NOT_REVOKED}
@@ -82,7 +82,10 @@ class CombinedWrites(OutcomeWrites):
         return Enqueued(now, claimed=claimed) if is_complete else None
 
     def _resuming(self, resumption: Resumption, holder: Holder | None) -> UpdateOne:
-        """Store a caller's step, and perhaps claim the caller, unless anything in its document has changed."""
+        """Return the write that stores a call's result in the caller's step and, with `holder`, claims the caller.
+
+        The write matches nothing if the caller's document has changed in any way since it was read.
+        """
         caller = resumption.caller
         effect = caller.effect
         is_unchanged = {"$eq": ["$$ROOT", {"$literal": caller.document}]}

@@ -1,7 +1,8 @@
 """Find the tenants that have due effects in each queue, with a fixed number of commands.
 
-The `due` index skips future effects, but not a backlog. The `queued` index skips a backlog, but needs a key for each
-tenant of the queue. Each queue is therefore sampled from `due`, and searched in `queued` only if its sample is full.
+The `due` index skips future effects, but reads a whole backlog. The `queued` index skips a backlog, but reads a key for
+each tenant of the queue. Each queue is therefore sampled from `due`, and searched in `queued` only if its sample is
+full.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ _SAMPLE: list[dict[str, Any]] = [
 _HAS_TENANT = {"tenant_id": {"$gt": ""}}
 _BY_TENANT = {"$group": {"_id": "$tenant_id"}}
 _EACH_TENANT = [{"$match": _HAS_TENANT}, {"$sort": {"queue": 1, "tenant_id": 1}}, _BY_TENANT]
-"""A nested pipeline takes no hint, so its sort selects the index."""
+"""The stages that list a queue's tenants. A nested pipeline accepts no hint, so the sort selects the index."""
 
 
 class DueQueues:
-    """Reads the live effects that are due at `until`."""
+    """Finds the queues and tenants with live effects, which are the pending and claimed ones, due by `until`."""
 
     def __init__(self, effects: Collection[dict[str, Any]], until: datetime) -> None:
         self._effects = effects

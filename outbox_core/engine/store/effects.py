@@ -1,4 +1,7 @@
-"""A tenant's effect store on MongoDB, and the creation of its effects and tasks."""
+"""The effect store on MongoDB, and its methods that insert effects and tasks.
+
+`MongoEffectStore` inherits its other methods from one class for each topic. `protocols.py` documents them all.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +109,7 @@ class MongoEffectStore(
         *,
         marks: bool,
     ) -> Enqueued:
+        """Insert one batch of tasks. A task whose id exists is a duplicate, unless it takes over a replaced task."""
         session = session_of(transaction)
         effects = collection_in(transaction, self._effects)
         revocations = self.revocations_of(tasks)
@@ -130,7 +134,11 @@ class MongoEffectStore(
         revocations: Mapping[str, datetime],
         transaction: Transaction | None,
     ) -> set[str]:
-        """Store calls, each with its position, in place of the replaced tasks that have their ids. Returns those."""
+        """Overwrite replaced tasks with the calls that take over their ids, and return the ids that were taken over.
+
+        A task that calls `replace` keeps its document until the last task of the new canvas is stored under the same
+        id. `successors` pairs each call with its position in its ordering key.
+        """
         session = session_of(transaction)
         by_id = {task_key(task.tenant_id, task.task_id): (task, position) for task, position in successors}
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
@@ -140,7 +148,7 @@ class MongoEffectStore(
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
                 own = {"tenant_id": old["tenant_id"]}
-                if old.get("key_changed"):  # The next effect of its key carries the flag instead.
+                if old.get("key_changed"):  # The flag would be lost, so move it to a blocked effect of the key.
                     blocked = {**own, "ordering_key": old.get("ordering_key"), "state": State.BLOCKED.value}
                     effects.update_one(blocked, {"$set": {"key_changed": True}}, session=session, hint="ordered")
                 task, position = by_id[old["_id"]]
@@ -202,9 +210,10 @@ class MongoEffectStore(
         return frozenset(inserted)
 
     def _insert_with_calls(self, effects: Sequence[NewEffect], now: datetime) -> set[str]:
-        """Insert the effects and then their calls, up to the first that exists or is refused. Returns the new ids.
+        """Insert the effects and then their calls, up to the first that exists or is refused. Return the new ids.
 
-        A launch that was stored earlier may have been paused or cancelled, or have made its call long ago.
+        A call is thus stored only if every effect was new. A launch that was stored earlier may have been paused or
+        cancelled, or may have made its call long ago.
         """
         calls = [claimed_task_document(one.call, one.holder, now) for one in effects if one.call and one.holder]
         if not calls or len(effects) + len(calls) > self._limits.command_rows:
@@ -221,7 +230,7 @@ def _insert_new(
     documents: Sequence[dict[str, Any]],
     session: ClientSession | None,
 ) -> list[int]:
-    """Return the indexes of the tasks that existed already."""
+    """Insert the documents of tasks, and return the indexes of the tasks that already existed."""
     if session is not None and any(task.may_exist for task in tasks):
         inserted = insert_missing(effects, documents, session)
         return [index for index in range(len(tasks)) if index not in inserted]

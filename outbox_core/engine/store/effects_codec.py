@@ -1,4 +1,4 @@
-"""The stored form of effects. docs/architecture.md describes how to add a field."""
+"""Convert effects to and from their documents. docs/architecture.md describes how to add a field."""
 
 from __future__ import annotations
 
@@ -84,8 +84,8 @@ class EffectDocument(StoredDocument):
 def decode_effect(document: dict[str, Any]) -> Effect:
     """Decode a claimed effect. Raises ValueError if it is malformed.
 
-    The key must match the fields, which rejects an effect forged under another event's key. If only the tenant differs,
-    `owner` reports the key's tenant and execution rejects the effect.
+    The `_id` must agree with the fields from which it is derived, which rejects an effect forged under another event's
+    id. If only the tenant differs, `owner` is the tenant in the `_id`, and the worker refuses to run the effect.
     """
     fields = vars(EffectDocument.model_validate(document))
     effect_id = fields["effect_id"]
@@ -108,7 +108,7 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     stored_origin = fields.pop("origin")
     origin = Origin(**dict(stored_origin)) if stored_origin else None
     merged_calls = fields.pop("merged_calls")
-    in_transaction = fields.pop("in_transaction") and not merged_calls  # Those calls may be later than a revocation.
+    in_transaction = fields.pop("in_transaction") and not merged_calls  # Merged calls may be later than a revocation.
     call = None
     if kind == TASK:
         workflow = decode_workflow(document)
@@ -130,7 +130,7 @@ def decode_effect(document: dict[str, Any]) -> Effect:
 
 
 def decode_as_claimed(effect: StoredEffect) -> Effect:
-    """Decode an effect in any state, for a replay that writes nothing. Raises ValueError if it is malformed."""
+    """Decode an effect in any state as if it were claimed, for a dry run. Raises ValueError if it is malformed."""
     return decode_effect({**effect.document, "claims": max(effect.claims, 1)})
 
 
@@ -176,7 +176,11 @@ def claimed_fields(document: Mapping[str, Any], holder: Holder, now: datetime) -
 
 
 def task_document(task: NewTask, now: datetime, revocations: Mapping[str, datetime], position: int) -> dict[str, Any]:
-    """Build the document for a new task."""
+    """Build the document for a new task.
+
+    `position` is its place in its ordering key, if it has one. A task that was revoked before it was stored is due at
+    once, so that a worker drops it.
+    """
     document = {
         "_id": task_key(task.tenant_id, task.task_id),
         "tenant_id": task.tenant_id,
@@ -222,7 +226,7 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
 
 
 def claimed_task_document(task: NewTask, holder: Holder, now: datetime) -> dict[str, Any]:
-    """Build the document for a new task that waits for nothing, and is stored as claimed."""
+    """Build the document for a new task that is stored as claimed. The task must not wait for a time or a key."""
     document = task_document(task, now, {}, 0)
     return document | claimed_fields(document, holder, now)
 
@@ -232,7 +236,7 @@ def _task_attributes() -> dict[str, Any]:
 
 
 def _cause_fields(task: NewTask) -> dict[str, Any]:
-    """Return the fields of a call that a subscription or an operator has made."""
+    """Return the fields that record which subscription or operator's request has caused a call."""
     fields: dict[str, Any] = {}
     if task.origin:
         fields["origin"] = task.origin._asdict()
@@ -244,7 +248,7 @@ def _cause_fields(task: NewTask) -> dict[str, Any]:
 
 
 def revocation_times(documents: Iterable[Mapping[str, Any]]) -> dict[str, datetime]:
-    """Return the time of each remembered revocation. One whose time is damaged applies to every call."""
+    """Return the time of each stored revocation, by key. A damaged time makes a revocation apply to every call."""
     standing = [one for one in documents if one.get("at") != EPOCH]
     return {one["_id"]: one["at"] if isinstance(one.get("at"), datetime) else _ALWAYS for one in standing}
 

@@ -1,4 +1,4 @@
-"""The commands across tenants that a worker's dispatcher makes."""
+"""The commands with which a worker's dispatcher finds and moves work across all tenants."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ _PENDING = State.PENDING.value
 
 
 class WorkFinder:
-    """The time of these commands does not grow with history. Every call may raise TransientError."""
+    """A dispatcher's access to the effects of all tenants. Every call may raise TransientError.
+
+    The commands do not become slower as finished effects accumulate.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], timeout: timedelta) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
@@ -56,7 +59,11 @@ class WorkFinder:
         return distinct_values(self._database, "queue", {"queue": {"$gt": ""}, "state": _PENDING}, "queued")
 
     def set_aside(self, calls: Unrunnable, limit: int) -> int:
-        """Pause due calls or, if their task is unknown, move all to a stored queue of its own. Returns the count."""
+        """Move up to `limit` calls that the worker cannot run out of the way of its claims. Return the count.
+
+        If a pause applies, the due calls are paused. If the worker lacks the task, its pending calls, due or not, are
+        moved to a separate stored queue for that task.
+        """
         query = {
             "tenant_id": {"$gt": ""},
             **unrunnable_filter(calls),
@@ -68,7 +75,10 @@ class WorkFinder:
         return self._update_some(query, update, "tasks_by_name", limit)
 
     def return_known(self, queue: str, limit: int) -> int:
-        """Move back the first calls of a stored queue, if they were set aside as unknown. Returns the count."""
+        """Undo `set_aside` for the first `limit` calls in a task's separate queue. Return the count.
+
+        Only the calls that were moved there because a worker lacked the task go back to the shared queue.
+        """
         query = {"tenant_id": {"$gt": ""}, "queue": queue, "state": _PENDING}
         fields = {
             "queue": {"$cond": ["$was_unknown", {"$literal": unlimited_queue(queue) or None}, "$queue"]},
@@ -77,7 +87,11 @@ class WorkFinder:
         return self._update_some(query, [{"$set": fields}], "queued", limit)
 
     def resume_passed_over(self, queues: Collection[str], names: Collection[str], limit: int) -> int:
-        """Make the work of these tasks and bots due, if a worker without them has postponed it. Returns the count."""
+        """Make the calls of these tasks and bots due again, if a worker has postponed them. Return the count.
+
+        For example, worker A runs an old release, claims `send_invoice`, has no code for it and postpones it. Worker B
+        starts with the new release and calls this method, so that the call does not wait for the rest of its delay.
+        """
         now = estimated_now(self._database)
         query = {
             "state": _PENDING,
@@ -93,6 +107,7 @@ class WorkFinder:
         return self._update_some(query, [{"$set": fields}], "due", limit)
 
     def _update_some(self, query: dict[str, Any], update: Sequence[Mapping[str, Any]], index: str, limit: int) -> int:
+        """Update up to `limit` matching effects, except any that a transaction has locked. Return how many changed."""
         with translated():
             found = list(self._effects.find(query, ["unique_key"], hint=index, limit=limit, batch_size=limit))
             locked = list(locked_ids(self._effects, query["tenant_id"], found))
@@ -102,7 +117,7 @@ class WorkFinder:
             return self._effects.update_many({**query, "_id": {"$in": ids}}, update, hint=BY_ID).modified_count
 
     def terminated_claims(self, effect_ids: Sequence[str]) -> Mapping[str, str]:
-        """Return, for those of these tasks that an operator has terminated, the claim whose run must end."""
+        """Return the id of the claim whose run must end, for each of these tasks that an operator has terminated."""
         tenant_ids = list({split_key(effect_id)[0] for effect_id in effect_ids})
         query = {"_id": {"$in": list(effect_ids)}, "tenant_id": {"$in": tenant_ids}, "terminated_claim": {"$gt": ""}}
         with translated():

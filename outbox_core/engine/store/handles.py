@@ -1,4 +1,4 @@
-"""What the engine needs from a database: one handle for all tenants, and others for one tenant or for several."""
+"""The protocols through which the engine reaches a database: for all tenants, for one tenant or for several."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ class EngineTenant(Protocol):
 
     @property
     def transactions(self) -> OwnTransactions:
-        """Begins transactions in the database."""
+        """The object that begins transactions in the tenant's database."""
 
     def pauses(self) -> frozenset[Scope]:
         """Read the active pauses that apply to the tenant's work. May raise TransientError."""
 
 
 EngineTenants: TypeAlias = "Callable[[str], EngineTenant]"
-"""Returns the handle for a tenant id."""
+"""A function that returns the handle for a tenant id."""
 
 
 class EngineGroup(Protocol):
@@ -62,7 +62,7 @@ class EngineMaintenance(Protocol):
 
 
 class EngineStore(Protocol):
-    """All tenants of one database."""
+    """A handle for all tenants of one database."""
 
     @property
     def maintenance(self) -> EngineMaintenance:
@@ -74,11 +74,11 @@ class EngineStore(Protocol):
 
     @property
     def limiters(self) -> LimiterStore:
-        """Concurrency and rate limits."""
+        """The stored state of concurrency and rate limits."""
 
     @property
     def workers(self) -> WorkerStore:
-        """What workers report about themselves."""
+        """The reports that workers store about themselves."""
 
     def tenant(self, tenant_id: str) -> EngineTenant:
         """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""

@@ -1,4 +1,4 @@
-"""Join stored documents to given ones, with one command."""
+"""Run an aggregation on documents that the caller supplies, to join stored documents to them in one command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The leases of all tenants on MongoDB."""
+"""Find the expiring leases of all tenants on MongoDB, and record which runs a worker ends when it cannot renew them."""
 
 from __future__ import annotations
 

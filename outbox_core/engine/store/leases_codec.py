@@ -1,4 +1,4 @@
-"""The stored form of leases, and of the runs that a worker ends when it cannot renew them."""
+"""The filters, updates and decoding for leases."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
 ENDS = "ends_unrenewed"
+"""The field of a worker's document that says which runs the worker ends when it cannot renew their leases."""
+
 LEASE_FIELDS = ("tenant_id", "claim_id", "claimed_by", "not_before")
 
 
@@ -29,17 +31,17 @@ def overdue_filter(within: timedelta) -> dict[str, Any]:
 
 
 def ends_update(ends: Ends) -> list[dict[str, Any]]:
-    """Return the update of a worker's document. `seen_at` lets it expire even if the worker never reports."""
+    """Return the update that stores ENDS. With `seen_at`, the document expires even if the worker never reports."""
     return [{"$set": {ENDS: ends.value, "seen_at": {"$ifNull": ["$seen_at", NOW]}}}]
 
 
 def decode_ends(workers: Iterable[Mapping[str, Any]]) -> dict[str, Ends]:
-    """Return the runs that these workers end, by worker id."""
+    """Return, by worker id, which runs each worker ends when it cannot renew their leases."""
     return {worker["_id"]: Ends(worker[ENDS]) for worker in workers if worker.get(ENDS) in list(Ends)}
 
 
 def decode_leases(documents: Iterable[Mapping[str, Any]]) -> list[Lease]:
-    """Decode effects that were read with the server time as `now`. Those with damaged ids are left out."""
+    """Return the leases of effects that were read with the server time as `now`. Damaged ids are skipped."""
     return [
         Lease(
             effect_id=document["_id"],

@@ -1,4 +1,12 @@
-"""Recording the outcomes of claimed effects on MongoDB. Run records are written first."""
+"""Settle claimed effects on MongoDB, which means storing the outcomes of their runs.
+
+Every write to an effect is fenced: it matches only while the effect has the writer's `claim_id`. Suppose that worker A
+freezes while it runs `send_invoice`, its lease expires, and worker B claims the call. A's late outcome then matches
+nothing, and only B's is stored.
+
+A run record, which has a bot's result or error, is written before its effect. After a crash between the two writes, the
+next claim finds the record of a success, and does not run the bot again.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +49,7 @@ _SHARED_RESULT_CHARS = 2_000
 
 
 class OutcomeWrites(EffectCollections):
-    """Settles effects, in batches or inside a transaction."""
+    """The methods of `EffectStore` that settle effects, in batches or inside a transaction."""
 
     def settle_claims(self, claims: Claims, *, had_conflict: bool = False) -> Settled:
         expected = {
@@ -66,7 +74,10 @@ class OutcomeWrites(EffectCollections):
         return self._check_settled(expected, None)
 
     def _transitions(self, claims: Claims, also: Mapping[str, object] | None = None) -> list[UpdateMany]:
-        """Equal outcomes share a statement, whatever their claims. `also` is a further condition."""
+        """Return the fenced updates that settle the effects. `also` is a further condition for each update.
+
+        Effects with equal outcomes share one update, even if they belong to different claims.
+        """
         claim_ids = {effect_id: claim.claim_id for claim, settlements in claims for effect_id in settlements}
         groups: dict[tuple[Edge, TransitionValues], dict[str, Settlement]] = defaultdict(dict)
         for _claim, settlements in claims:
@@ -85,7 +96,11 @@ class OutcomeWrites(EffectCollections):
         ]
 
     def _check_settled(self, expected: Mapping[str, tuple[str, State]], error: TransientError | None) -> Settled:
-        """Given each effect's claim and new state, determine which were settled and which were lost."""
+        """Read which effects were settled and which were lost, after a write that failed or matched too few.
+
+        `expected` has each effect's claim id and new state. Raises TransientError if an effect is still claimed under
+        its claim id, because the write must then be repeated.
+        """
         query = {"_id": {"$in": list(expected)}, "tenant_id": self._tenants}
         found = self._find(EFFECTS, query, ["state", "claim_id"], hint=BY_ID, batch_size=len(expected) + 1)
         current = {one["_id"]: one["state"] for one in found if one.get("claim_id") == expected[one["_id"]][0]}
@@ -102,6 +117,7 @@ class OutcomeWrites(EffectCollections):
                     yield self._tenant_of(effect), effect, claim, settlement.run
 
     def _write_runs(self, claims: Claims) -> None:
+        """Write the run records of the settlements, except where a newer claim has written one."""
         inserts: list[_Run] = []
         upserts: list[_Run] = []
         for tenant_id, effect, claim, run in self._runs_of(claims):
@@ -160,7 +176,10 @@ class OutcomeWrites(EffectCollections):
 
 
 def _has_short_result(settlement: Settlement) -> bool:
-    """Outcomes that differ only in such results share a statement, which costs the server far less than one each."""
+    """Return whether an outcome has a short result that refers to no chunks.
+
+    Outcomes that differ only in short results share one update, which costs the server far less than one update each.
+    """
     return 0 < len(settlement.result) <= _SHARED_RESULT_CHARS and not chunk_ids(settlement.result)
 
 

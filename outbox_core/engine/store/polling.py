@@ -1,4 +1,9 @@
-"""The poll with which a worker finds work that was not announced to it."""
+"""The poll with which a worker finds work that no change stream has announced to it.
+
+One aggregation reads a sample of the due effects, and everything else that the worker checks regularly, such as pauses
+and the other workers' reports. Several stored queues, the names in effects' documents, can belong to one of the
+application's queues; see `engine/model/stored_queues.py`.
+"""
 
 from __future__ import annotations
 
@@ -39,11 +44,13 @@ if TYPE_CHECKING:
     Stages = list[dict[str, Any]]
 
 SCHEDULES = "schedules"
-"""The collection of the schedules of tasks, which the poll reads for the schedulers."""
+"""The collection of periodic tasks' schedules. The poll reads it, so that schedulers need no command of their own."""
 
 SAMPLE = 100
+"""The most effects, tenants or schedules that a poll reads of each."""
+
 _CURSOR_PATIENCE = 5
-"""A cursor stands still if it has not moved for this multiple of a poll's `patience`."""
+"""A tenant's cursor in its event log counts as stalled if it has not moved for this multiple of `patience`."""
 
 _FEW_EVENTS = 3
 _DENIED_RETRY_S = 60.0
@@ -52,28 +59,31 @@ _LAST_CHARACTER = chr(sys.maxunicode)
 _EFFECTS = "trigger_effects"
 _PENDING = State.PENDING.value
 _DEFAULT_QUEUE = {"$not": {"$gt": ""}}
-"""A comparison with null would make the server fetch every document."""
+"""The condition for a queue without a name. A comparison with null would make the server fetch every document."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitReads:
-    """What a poll reads of limits. The `closed` stored queues stay out of its sample.
-
-    For those that are `searched`, it reads one index key of each tenant instead. For those of `batches`, it reads the
-    calls that are about to come due. With `controls`, it reads their version.
-    """
+    """The options that say how a poll treats limits and batches."""
 
     closed: Collection[str] = ()
+    """The stored queues to omit from the sample, because their due effects cannot start."""
     searched: Collection[str] = ()
+    """The stored queues whose tenants with due effects are listed instead, at one index key for each tenant."""
     batches: Collection[str] = ()
+    """The stored queues of batches, in which the poll reads the calls that are about to come due."""
     controls: bool = False
+    """Whether to read the version of the controls, which are the holds and overrides of limits."""
 
 
 _NO_LIMIT_READS = LimitReads()
 
 
 class Polling:
-    """Reads across tenants, in time that grows with neither history nor future work. May raise TransientError."""
+    """Polls the effects of all tenants. Every call may raise TransientError.
+
+    The reads do not become slower as finished or future effects accumulate.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
@@ -90,7 +100,8 @@ class Polling:
     ) -> Polled:
         """Read, in one command, the effects that are due in these queues within `horizon`, and the rest of `Polled`.
 
-        Work that is newer than `patience` is probably being handled by the worker to which it was announced.
+        New events and changed ordering keys count as neglected only after `patience`. Until then, the worker to which
+        they were announced is probably handling them.
         """
         now = estimated_now(self._database)
         pipeline = _poll_stages(queues, now, horizon, patience, app, limits)
@@ -123,6 +134,7 @@ class Polling:
         )
 
     def _read(self, pipeline: Stages) -> Mapping[str, list[dict[str, Any]]]:
+        """Run the poll's pipeline, and return the documents grouped by the part of it that has produced them."""
         found = defaultdict(list)
         with translated():
             for document in self._effects.aggregate(pipeline, hint="due", batchSize=_BATCH):
@@ -130,7 +142,10 @@ class Polling:
         return found
 
     def has_due(self, queues: Collection[str], patience: timedelta) -> bool:
-        """Return whether an effect has been due in these queues for longer than `patience`. This is much cheaper."""
+        """Return whether an effect has been due in these queues for longer than `patience`.
+
+        This check is much cheaper than a poll.
+        """
         until = estimated_now(self._database) - patience
         query = {"state": _PENDING, "queue": in_queues(queues), "not_before": {"$gte": FIRST_DATE, "$lte": until}}
         with translated():
@@ -139,7 +154,10 @@ class Polling:
     def poll_rest(
         self, polled: Polled, queues: Collection[str], horizon: timedelta, closed: Collection[str] = ()
     ) -> Sequence[Waiting]:
-        """Return what a backlog kept out of a poll's sample, with two commands for each stored queue that has one."""
+        """Return the waiting work that a poll has missed because a backlog filled its sample.
+
+        This needs two commands for each stored queue that has a backlog.
+        """
         now = estimated_now(self._database)
         rest: list[Waiting] = []
         waiting = polled.waiting
@@ -158,7 +176,7 @@ class Polling:
         return rest
 
     def due_tenants(self, queue: str, now: datetime, default_queue: str = "") -> list[Waiting]:
-        """Read one index key for each tenant that has pending effects in the queue."""
+        """Return the tenants with due effects in a stored queue, reading one index key for each with pending ones."""
         query = {**_due_at(now), "queue": one_queue(queue, default_queue) or _DEFAULT_QUEUE}
         with translated():
             # For the default queue, only `distinct` skips over a tenant's keys; a $group reads them all.
@@ -206,7 +224,10 @@ def _poll_stages(
 
 
 def _tenants_of_each(queues: Collection[str], now: datetime) -> Stages:
-    """Hosted servers limit the stages of a pipeline, so their number must not depend on the queues."""
+    """Return the stages that list the tenants with due effects in each stored queue.
+
+    Hosted servers limit the length of a pipeline, so the number of stages must not depend on the number of queues.
+    """
     join = {"from": _EFFECTS, "localField": "queue", "foreignField": "queue", "as": "tenants"}
     return [
         {"$documents": {"$literal": [{"queue": queue, "source": "searched"} for queue in queues]}},
@@ -215,12 +236,13 @@ def _tenants_of_each(queues: Collection[str], now: datetime) -> Stages:
 
 
 def _peers(now: datetime) -> dict[str, Any]:
+    """Return the stage that adds the reports of the live workers."""
     live = {"seen_at": {"$gt": now - PEER_FOR}, "stopped": {"$ne": True}}
     return _union(WORKERS, [{"$match": live}, {"$project": {"topics": 1, "full": 1, "concurrency": 1}}])
 
 
 def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:
-    """Return the values for `$in` that match the stored queues of these queues, if they sort after a name."""
+    """Return the values for `$in` that match the stored queues of these queues, if they sort after `after`."""
     prefixes = [prefix for queue in queues for prefix in queue_prefixes(queue)]
     # A compiled pattern has a flag that prevents the server from using it as an index bound.
     limited = [Regex("^" + re.escape(prefix)) for prefix in prefixes if prefix > after]
@@ -228,7 +250,7 @@ def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:
 
 
 def in_queues(queues: Collection[str]) -> dict[str, Any]:
-    """Return the condition for the stored queues of these queues, including the default one."""
+    """Return the condition that matches every stored queue of these queues. "" stands for the default queue."""
     return {"$in": [*stored_queues(queues), *([None] if "" in queues else [])]}
 
 
@@ -252,7 +274,10 @@ def _sample(queues: Collection[str], until: datetime, closed: Collection[str], a
 
 
 def _undrained(patience: timedelta) -> Stages:
-    """A tenant is neglected if its cursor stands still, unless it has only a few events that have just arrived."""
+    """Return the stages that find the tenants with unprocessed events, and whether each is neglected.
+
+    A tenant is neglected if its cursor has stalled, unless it has only a few events that have just arrived.
+    """
     cursor = {"from": "trigger_cursors", "localField": "_id", "foreignField": "_id", "as": "cursor"}
     stalled = _older({"$first": "$cursor.updated_at"}, _CURSOR_PATIENCE * patience)
     reached = {"$convert": {"input": {"$first": "$cursor.seq"}, "to": "double", "onError": 0, "onNull": 0}}
@@ -267,6 +292,7 @@ def _undrained(patience: timedelta) -> Stages:
 
 
 def _blocked(patience: timedelta) -> Stages:
+    """Return the stages that find the tenants whose ordering keys have changed, and whether each is neglected."""
     return [
         {"$match": {"tenant_id": {"$gt": ""}, "key_changed": True}},
         {"$limit": SAMPLE},
@@ -288,11 +314,12 @@ def _due_schedule(found: Mapping[str, Any]) -> DueSchedule:
 
 
 def _older(moment: object, age: timedelta) -> dict[str, Any]:
-    """A missing time counts as old."""
+    """Return an expression for whether `moment` is more than `age` ago. A missing time counts as old."""
     return {"$lt": [moment, {"$subtract": [NOW, age // timedelta(milliseconds=1)]}]}
 
 
 def _union(collection: str, stages: Stages, source: str = "") -> dict[str, Any]:
+    """Return a stage that appends the results of `stages`, each marked with the `source` by which `_read` groups it."""
     return {
         "$unionWith": {
             "coll": collection,
@@ -315,6 +342,7 @@ def _delay_s(effect: Mapping[str, Any]) -> float:
 
 
 def _cut_at(sample: Sequence[Mapping[str, Any]]) -> str | None:
+    """Return the stored queue in which a full sample ends, or None if the sample has every match."""
     return stored_text(sample[-1], "queue") if len(sample) == SAMPLE else None
 
 

@@ -1,4 +1,12 @@
-"""The store of effects: insert, claim and settle. No other store handles a claim_id."""
+"""The interface of the effect store, which inserts, claims and settles effects. No other store handles a `claim_id`.
+
+An effect is a stored unit of work, such as a task's call. A worker claims it by writing a new `claim_id` and a lease,
+and settles it by storing its outcome. A claim holds an effect while the effect is claimed under that `claim_id`.
+
+An effect is locked while an open transaction has written it, because any other write would have to wait. A replaced
+task has called Celery's `replace`, and waits for the last task of the new canvas to take over its id. A call by name
+comes from a sender that could not compute the task's ordering and unique keys; see `engine/keys/named.py`.
+"""
 
 from __future__ import annotations
 
@@ -40,20 +48,22 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import Caller, Recipient, Signal, StoredStep
 
 Claims: TypeAlias = "Sequence[tuple[Claim, Mapping[str, Settlement]]]"
-"""Some claims, each with the settlements of its effects by their ids."""
+"""A list of claims, each paired with the settlements of its effects by effect id."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settled:
-    """The result of `settle_claims`: the ids written, and those left unchanged because their claim was lost."""
+    """The result of `settle_claims`."""
 
     owned: frozenset[str]
+    """The ids of the effects whose outcomes are stored."""
     fenced_out: frozenset[str]
+    """The ids of the effects that were not changed, because their claims had been lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class CallKeys:
-    """The keys that a task gives to a call by name."""
+    """The ordering key and the unique key that a worker has computed for a call by name."""
 
     ordering: OrderingKey | None = None
     unique: Unique | None = None
@@ -65,12 +75,14 @@ class EffectWriter(Protocol):
     def materialize(
         self, effects: Sequence[NewEffect], now: datetime, transaction: Transaction | None = None
     ) -> frozenset[str]:
-        """Insert effects with creation time `now` and return the new ids. Idempotent.
+        """Insert effects with the creation time `now`, and return the ids of the new ones. Idempotent.
 
-        These include the ids of the effects' calls that were stored. In a transaction, no call is stored.
-        Existing effects are unchanged, in any state. Returns only once every effect is durable on a majority. Raises
-        RowsRefusedError if the store permanently rejects some, and TransientError for any other failure, including a
-        write concern error: the cursor moves next, and must not pass effects that a failover could roll back (E12).
+        Existing effects are unchanged, in any state. An effect can carry a call, whose id is also returned if the call
+        was stored. In a transaction, no call is stored.
+
+        Returns only once every effect is durable on a majority. Raises RowsRefusedError if the store permanently
+        rejects some, and TransientError for any other failure, including a write concern error. The caller advances its
+        cursor in the event log next, and must not move it beyond effects that a failover could roll back (E12).
         """
 
     def enqueue(
@@ -82,32 +94,34 @@ class EffectWriter(Protocol):
         in_application: bool = False,
         marks: bool = True,
     ) -> Enqueued:
-        """Apply the tasks' writes to chords, then insert the tasks.
+        """Store calls of tasks, after applying the writes to chords that they carry.
 
-        Existing ones are unchanged, unless they are taken over, and abort no transaction. Unique calls need a
-        transaction, and raise ContentionError if another one uses their key or a worker claims their task. A new task
-        whose id is in `holders` is stored as claimed.
+        A call whose id exists changes nothing and aborts no transaction, unless it takes over the id of a replaced
+        task. Unique calls need a transaction, and raise ContentionError if another transaction uses their key or a
+        worker claims their task. A new task whose id is in `holders` is stored as claimed.
 
-        `in_application` means that the application decides how long the transaction lasts, so it locks no ordering key.
-        It then `marks` the tasks, so that their claims look for revocations that preceded the commit.
+        `in_application` means that the transaction is the application's. It may be open for long, so no ordering key is
+        locked in it. If `marks` is also true, the tasks are marked `in_transaction`, so that their claims look for
+        revocations that preceded the commit.
         """
 
     def merge_staged(
         self, keys: Collection[StagedKey], transaction: Transaction, *, wakes: bool = False
     ) -> MergedCalls:
-        """Merge the first staged calls of these unique keys into their tasks, or make them tasks, in their order.
+        """Merge the first staged calls of these unique keys into their tasks, or turn them into tasks, in order.
 
-        With `wakes`, change streams announce the new tasks. Raises ContentionError as `enqueue` does.
+        A staged call is a unique call that a transaction has stored without merging it. With `wakes`, change streams
+        announce the new tasks. Raises ContentionError as `enqueue` does.
         """
 
     def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
-        """Mark unfinished tasks, and those that a canvas continues, as revoked.
+        """Mark tasks as revoked if they are unfinished, or are replaced and still wait for their canvas.
 
-        Waiting ones become due, so that a worker drops them. With `terminate`, the runs of claimed ones are ended.
+        Waiting tasks become due, so that a worker drops them. With `terminate`, the runs of claimed tasks are ended.
         """
 
     def revocation_times(self, effect_ids: Collection[str]) -> Mapping[str, datetime]:
-        """Return when the ids of these tasks were last revoked, for those that were."""
+        """Return the time of the latest revocation of each of these tasks, omitting any that were never revoked."""
 
     def is_uncommitted(self, task_ids: Collection[str]) -> bool:
         """Return whether an open transaction has stored one of these calls. Up to 1,000 ids and tenants are tried."""
@@ -126,63 +140,71 @@ class EffectWriter(Protocol):
         skipped: Collection[Unrunnable] = (),
         slowed: Collection[WorkKind] = (),
     ) -> Claim:
-        """Claim up to `limit` due pending effects of a queue, by rank and then in due order, under a new claim_id.
+        """Claim up to `limit` due pending effects of a stored queue under a new `claim_id`, by rank and due time.
 
         The effects under the name `default_queue` and those that are stored without a name are one queue.
 
-        If the oldest was reclaimed, it is claimed by itself, so that one that kills its worker does not always meet the
-        same batch (E28). Otherwise the batch is filled from the others. Without `suspects`, those that have
-        `expired_twice` are left out, as the `skipped` tasks and the `slowed` work are.
+        If the first effect was reclaimed, it is claimed alone, so that an effect that kills its worker does not
+        interrupt the same other effects each time (E28). Otherwise the claim is filled with effects that were not
+        reclaimed. The claim omits the `skipped` tasks and the `slowed` work. If `suspects` is false, it also omits the
+        effects that have `expired_twice`.
 
-        `crowded` reduces contention between workers: if four times `limit` are due, an eighth of the batch is the
-        oldest and the rest is sampled. `Claim.lost` reports contention.
+        `crowded` reduces contention between workers: if four times `limit` effects are due, an eighth of the claim is
+        the oldest ones and the rest is a sample. `Claim.lost` reports contention.
 
-        Undecodable effects are dead-lettered without blocking the rest. If nothing is due, an effect that can never
-        become due is searched for and dead-lettered. `Claim.dead_lettered` counts both. A claim whose response was
-        lost is recovered before this returns.
+        Undecodable effects are dead-lettered without blocking the rest. If nothing is due, the effects that can never
+        become due are dead-lettered. `Claim.dead_lettered` counts both. If the response to the write is lost, the
+        method finds out what it has claimed before it returns.
 
-        A `reserved` claim has no effect later than CLAIM_ARRIVAL after its reservation.
+        With `reserved`, the candidates were chosen beforehand. The claim then changes nothing if it reaches the server
+        more than CLAIM_ARRIVAL after the reservation.
         """
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
-        """Extend the leases that the claim still holds to at least `lease` from now. Return the count."""
+        """Extend the lease of each effect that the claim still holds to at least `lease` from now. Return the count."""
 
     def renew_claims(self, held: Collection[Held], lease: timedelta) -> Renewal:
-        """Like `renew`, for any number of claims in one command. It leaves out the effects that are locked."""
+        """Renew the leases of any number of claims in one command, as `renew` does. Locked effects are skipped."""
 
     def reclaim(self, *, except_worker: str = "", only: Collection[str] | None = None) -> int:
-        """Make effects with expired leases pending again, in their due order. Return the count.
+        """Make effects with expired leases pending again, at their original due times. Return the count.
 
-        It takes those in `only`, or else up to CLAIM_BATCH, and leaves out any that are locked. A killed worker's
-        effects wait for their leases too, because a dead worker cannot be told from a slow one.
+        It reclaims the effects in `only`, or else up to CLAIM_BATCH. It skips locked effects, and those claimed by
+        `except_worker`. A killed worker's effects also wait for their leases to expire, because a dead worker cannot be
+        told from a slow one.
         """
 
     def release(
         self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False, interrupted: bool | None = None
     ) -> int:
-        """Release effects without an outcome, keeping their due order and attempts. Return how many were still held.
+        """Make claimed effects pending again without an outcome. Return how many of them the claim still held.
 
-        `interrupted` says whether their runs had started, or is None if the caller does not know. It treats locked
-        effects as `settle_claims` does.
+        They keep their due order, and use no attempt. `interrupted` says whether their runs had started, or is None if
+        the caller does not know. Locked effects are treated as in `settle_claims`.
         """
 
     def settle_claims(self, claims: Claims, *, had_conflict: bool = False) -> Settled:
-        """Write the run records, then the effects. An effect must appear only once.
+        """Store the outcomes of claimed effects: first the run records, then the effects' new states.
 
-        On a retry after a lost response, an effect already in its target state under its claim counts as owned. A run
-        record overwrites only one from the same or an older claim.
+        An effect must appear only once. The call can be repeated after a lost response: an effect that is already in
+        its new state under the same claim counts as `owned`. A run record overwrites only one from the same or an older
+        claim.
 
-        If an effect is locked, it raises WriteConflictError after a second, or at once if the write `had_conflict`.
+        If an effect is locked, it raises WriteConflictError after a second. It does so at once with `had_conflict`,
+        which says that an earlier try has met a lock.
         """
 
     def chord_checks(self, chords: Collection[tuple[str, str]]) -> Mapping[tuple[str, str], ChordCheck]:
-        """Read the state of each tenant's chord, unless it has expired. Reads one member of a chord that waits."""
+        """Return the state of each chord, given as a tenant id and a chord id. Expired chords are omitted.
+
+        While a chord still waits, the check reads only one of its members.
+        """
 
     def end_checks(self, effect_ids: Collection[str]) -> None:
-        """Mark the stored checks of chords as done, unless they have been claimed."""
+        """Mark stored calls of the chord check as done, unless claimed, because the caller has made the checks."""
 
     def settle_in(self, transaction: Transaction, claims: Claims) -> Collection[str]:
-        """Like `settle_claims`, in a transaction. Returns the ids of the tasks that have been revoked.
+        """Settle effects as `settle_claims` does, but in a transaction. Return the ids of the revoked ones.
 
         Raises ClaimLostError if a claim no longer holds its effect. The caller must then abort the transaction.
         """
@@ -205,30 +227,31 @@ class EffectWriter(Protocol):
         """Apply the writes to chords that these calls carry, if any."""
 
     def revocations_of(self, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
-        """Return the remembered revocations that `NewTask.is_revoked` needs."""
+        """Return the stored revocations that may apply to these calls, in the form that `NewTask.is_revoked` needs."""
 
     def suspended_tasks(self, effect_ids: Collection[str]) -> Mapping[str, SuspendedTask]:
-        """Read those of these tasks that are pending with steps, and are not revoked, unique or malformed."""
+        """Return the given tasks that are pending and have steps, omitting revoked, unique and malformed ones."""
 
     def unread_signals(self, effect_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
-        """Return the names of the signals that each of these tasks has ended without reading, if there are any."""
+        """Return, by task id, the names of the signals that these tasks have ended without reading, if any."""
 
     def unblock(self, effect_ids: Collection[str] = (), announce: Callable[[DueEffect], object] = ...) -> Unblocked:
         """Make the first blocked effect of each free ordering key pending, for up to COMMAND_ROWS changed keys.
 
-        With `effect_ids`, only their keys are checked, so that workers do not repeat each other's checks. `announce`
-        receives each effect as soon as it is pending. Staged work is only reported.
+        With `effect_ids`, only their keys are checked, so that workers do not repeat each other's checks. `announce` is
+        called with each effect as soon as it is pending. Staged work is not unblocked, but listed in the result.
         """
 
 
 class EffectStore(EffectWriter, Protocol):
-    """One consistency boundary: effects and run records. Every call may raise TransientError.
+    """The store of one tenant's effects and run records, which it keeps consistent with each other.
 
-    Times are server times. Every write by id filters on effect id, tenant, claim_id and state.
+    Every call may raise TransientError. Times are server times. Every write by id filters on effect id, tenant,
+    `claim_id` and state.
     """
 
     def store_chunks(self, chunks: Iterable[Chunk], keep: timedelta = CHUNK_CHECK) -> None:
-        """Write chunks, which are then kept for at least `keep`. `enqueue` writes those of its calls."""
+        """Store the pieces of large values for at least `keep`. `enqueue` stores the chunks of its calls itself."""
 
     def chunks(self, chunk_ids: Sequence[str]) -> Mapping[str, str]:
         """Return the text of each of these chunks that exists."""
@@ -237,7 +260,7 @@ class EffectStore(EffectWriter, Protocol):
         """Read a chord without its members, or return None if it has expired."""
 
     def chord(self, chord_id: str) -> Chord | None:
-        """Read a chord with all its parts from a majority, or return None if it has expired."""
+        """Read a chord and the outcomes of its members from a majority, or return None if it has expired."""
 
     def record_step(
         self,
@@ -257,16 +280,16 @@ class EffectStore(EffectWriter, Protocol):
     def recipient(
         self, task_id: str, transaction: Transaction | None = None, *, signal_id: str = ""
     ) -> Recipient | None:
-        """Read a task without its steps and signals, or return None."""
+        """Read what the sender of a signal needs to know about a task, or return None if the task does not exist."""
 
     def deliver(self, recipient: Recipient, signal: Signal) -> bool:
-        """Store a signal, and make the task due if it waits for that.
+        """Store a signal in a task, and make the task due if it waits for the signal.
 
         Returns False, with nothing written, if the task has ended or has received something since it was read.
         """
 
     def caller(self, task_id: str) -> Caller | None:
-        """Read a task with its steps and signals, or return None."""
+        """Read a task with its steps and signals, or return None if it does not exist."""
 
     def end_call(
         self,
@@ -277,7 +300,11 @@ class EffectStore(EffectWriter, Protocol):
         *,
         idle: bool = False,
     ) -> bool:
-        """Like `deliver`, for a call that has ended. With `idle`, the task must not have run since it was read."""
+        """Store the result of a `step.call` in the calling task, and make the task due if it waits for the call.
+
+        Returns False, with nothing written, if the task has received something or lost its id to a replacement since it
+        was read. With `idle`, it also returns False if the task has run since then.
+        """
 
     def estimated_now(self) -> datetime:
         """Return the server time, up to one round trip early."""
@@ -295,33 +322,46 @@ class EffectStore(EffectWriter, Protocol):
         cause: TransitionValues,
         receipts: Mapping[str, str] | None = None,
     ) -> None:
-        """Make tasks that have ended due again, and let replaced ones wait for their ids to be taken over again.
+        """Make the ended tasks in `effect_ids` due again, and reopen the replaced tasks in `replaced_ids`.
 
-        `receipts` has a new value of RECEIPTS_OF for some of the tasks, by effect id.
+        A reopened task waits again for its canvas to take over its id. `receipts` has a new value of RECEIPTS_OF for
+        some of the tasks, by effect id.
         """
 
     def end_replaced(self, task_ids: Sequence[str]) -> Sequence[str]:
-        """End those of these replaced tasks whose canvas has no unfinished task, and return their ids."""
+        """End the given replaced tasks as revoked, if their canvas has no unfinished task. Return the ended ids."""
 
     def close_replaced(self, task_ids: Sequence[str]) -> None:
-        """Stop waiting for a durable task to take over the ids of those of these tasks that were replaced."""
+        """End the given replaced tasks without revoking them, because no durable task will take over their ids."""
 
     def merge_at_once(self, call: NewTask) -> Enqueued | None:
-        """Merge a unique call without a transaction, or return None if its key has no task that was never claimed."""
+        """Merge a unique call into its key's waiting task without a transaction.
+
+        Returns None if that is not possible, for example because the key has no task, or its task has been claimed.
+        """
 
     def newer_call(self, task_id: str, key: str) -> str | None:
-        """Return the message of a debounced key's newest later task that has run or soon will, and is not stopped."""
+        """Return the message of the newest task that supersedes `task_id` under a debounce key, or None.
+
+        A later task counts only if it has run or soon will, and was not revoked or cancelled.
+        """
 
     def without_keys(
         self, names: Collection[str], skipped_ids: Collection[str], spared_workers: Collection[str]
     ) -> Sequence[StoredEffect]:
-        """Return these tasks' first calls by name that lack their keys, and that no spared worker has claimed."""
+        """Return the first calls by name of the tasks in `names` that still lack their keys.
+
+        The calls in `skipped_ids` are omitted, and so are the calls that one of `spared_workers` has claimed.
+        """
 
     def give_keys(self, calls: Sequence[tuple[StoredEffect, CallKeys]], spared_workers: Collection[str]) -> None:
-        """Make those of these calls that still lack their keys wait for them, in order. This ends their claims."""
+        """Store the keys of calls by name, in order, so that the calls wait for them. Their claims end.
+
+        A call is skipped if it already has its keys, or if one of `spared_workers` has claimed it.
+        """
 
     def overtaken(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> Sequence[StoredEffect]:
-        """Return those calls by name that a later call with the same ordering or debounce key has passed."""
+        """Return the given calls by name that a later call with the same ordering or debounce key has overtaken."""
 
     def count_in_key(self, key: str) -> int:
         """Count the effects that hold an ordering key or wait for it, up to about MAX_SIGNALS."""
@@ -338,17 +378,17 @@ class EffectStore(EffectWriter, Protocol):
         *,
         backfill: bool = False,
     ) -> Sequence[Effect]:
-        """Return these subscriptions' first ordered launches whose delay has passed, as a claim would read them.
+        """Return these subscriptions' first ordered launches whose delay is over, decoded as if they were claimed.
 
-        Blocked ones are found if their key is held by one of those, or is in `keys`. `backfill` selects the launches of
-        backfills instead of the live ones.
+        A blocked launch is included if another of the launches holds its key, or if the key is in `keys`. `backfill`
+        selects the launches of backfills instead of the live ones.
         """
 
     def join_claim(self, transaction: Transaction, claim: Claim, effect_ids: Sequence[str]) -> None:
-        """Add unfinished launches to a claim, which fences out any other. The transaction must also settle them."""
+        """Add unfinished launches to a claim, ending any other claim on them. The transaction must also settle them."""
 
     def leave_key(self, transaction: Transaction, claim: Claim, effect_id: str, key: str) -> None:
-        """Take a claimed effect out of its ordering key, and give that to the next one. Raises ClaimLostError.
+        """Remove a claimed effect from its ordering key, and give the key to the next effect. Raises ClaimLostError.
 
         The effect must belong to a backfill, and the transaction must also settle it.
         """
@@ -360,10 +400,10 @@ class EffectStore(EffectWriter, Protocol):
         """Return whether a subscription's launch for an event before `seq` holds an ordering key, or waits for it."""
 
     def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
-        """Let a limiter grant nothing for this long, unless it is held for longer."""
+        """Stop a limiter from granting permits for `length`. A longer hold that is in force is not shortened."""
 
     def remaining_hold(self, key: str) -> timedelta:
-        """Return for how much longer `hold_limiter` holds a limiter, or zero."""
+        """Return how much longer a limiter is stopped by `hold_limiter`, or zero."""
 
     def mark_shutdown(self, worker: str) -> None:
         """Record that a worker was asked to stop, so that reclaiming its effects uses no attempt.
@@ -384,18 +424,18 @@ class EffectStore(EffectWriter, Protocol):
         """Return the effects with these ids, omitting missing ones."""
 
     def next_in_queue(self, queue: str, limit: int, default_queue: str = "") -> Sequence[str]:
-        """Return the ids of the first due effects of a stored queue, in the order of their claims."""
+        """Return the ids of the first due effects of a stored queue, in the order in which they would be claimed."""
 
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
         """Pause these subscriptions' effects among the first `limit` that are due. Return the count.
 
-        Claiming a paused subscription's effects batch by batch would delay those behind them. Claimed effects are left
-        to their workers.
+        Claiming a paused subscription's effects batch by batch would delay the effects behind them. Claimed effects are
+        not changed, because their workers handle them.
         """
 
     def resume(self, sub_id: str, limit: int, but: Collection[Scope] = (), default_queue: str = "") -> int:
         """Make up to `limit` paused effects of a subscription pending, oldest due first. Return the count.
 
-        Effects that the pauses in `but` select stay paused, given the name of the default queue. The others keep their
-        due order. 0 means that none remain, even with concurrent callers.
+        An effect remains paused if one of the pauses in `but` applies to it; `default_queue` is needed to decide that.
+        The others keep their due order. 0 means that none remain, even with concurrent callers.
         """

@@ -9,12 +9,12 @@ from outbox_core.engine.model.stored_queues import queue_prefixes, stored_forms
 
 
 def one_queue(queue: str, default_queue: str) -> dict[str, Any] | str | None:
-    """Return the condition for a stored queue, as a worker with this default queue claims it."""
+    """Return the condition for one stored queue. The default queue matches both with its name and without one."""
     names = [name or None for name in stored_forms(queue, default_queue)]
     return {"$in": names} if len(names) > 1 else names[0]
 
 
 def in_queue(queue: str) -> list[dict[str, Any]]:
-    """Return the alternatives that match the tasks of one of the application's queues."""
+    """Return the `$or` clauses that match every stored queue of one of the application's queues."""
     others = [{"queue": {"$regex": "^" + re.escape(prefix)}} for prefix in queue_prefixes(queue)]
     return [{"queue": queue or None}, *others]

@@ -1,4 +1,9 @@
-"""Renewing leases, and reclaiming the effects whose leases have expired, on MongoDB."""
+"""Renew leases on MongoDB, and reclaim the effects whose leases have expired.
+
+To reclaim an effect is to make it pending again. Suppose that worker A claims `send_invoice` and is killed. Nothing
+renews the lease, so it expires. Worker B then reclaims the call, which removes A's `claim_id`, and any worker can claim
+it anew. A reclaim normally uses one of the call's attempts, because the call may be what killed the worker.
+"""
 
 from __future__ import annotations
 
@@ -37,13 +42,13 @@ if TYPE_CHECKING:
 
 _RENEW_WAIT_S = 2.0
 _RECLAIM_WAIT_S = 0.5
-"""How long a write may take before its effects are checked for locks."""
+"""How long a renewal or a reclaim may take before its effects are checked for locks."""
 
 _MAX_TRIALS = 32
 
 
 class Reclaiming(EffectCollections):
-    """Renews leases, reclaims effects, and remembers the workers that were asked to stop."""
+    """The methods of `EffectStore` that renew leases, reclaim effects and record which workers were asked to stop."""
 
     def renew_claims(self, held: Collection[Held], lease: timedelta) -> Renewal:
         update = edge_update(states.RENEW, TransitionValues(duration=lease))
@@ -95,7 +100,10 @@ class Reclaiming(EffectCollections):
         return writable, write(writable) if writable else 0
 
     def _writable(self, effect_ids: Sequence[Any], update: _Update) -> list[Any]:
-        """Halve the groups that cannot be updated. Each call splits them differently, because trials are limited."""
+        """Return the ids of effects that are not locked, found by halving each group that cannot be updated.
+
+        The number of trials is limited, so some may be missed. The ids are shuffled, so that each call misses others.
+        """
         groups = deque([random.sample(effect_ids, len(effect_ids))])
         writable = []
         for _ in range(_MAX_TRIALS):
@@ -110,6 +118,7 @@ class Reclaiming(EffectCollections):
         return writable
 
     def _stopped_workers(self) -> tuple[str, ...]:
+        """Return the workers that `mark_shutdown` has recorded for the store's tenants."""
         tenants = self._database.get_collection("tenant_slots", codec_options=TOLERANT)
         with translated():
             found = tenants.find({"_id": self._tenants}, ["stopped_workers"]).batch_size(len(self._others) + 2)
@@ -127,7 +136,7 @@ class Reclaiming(EffectCollections):
         return self._move(states.RENEW, effect_ids, TransitionValues(duration=lease), claim.claim_id)
 
     def _expired(self, except_worker: str, only: Collection[str] | None) -> Sequence[Mapping[str, Any]]:
-        """Return the effects that `reclaim` takes."""
+        """Return the claimed effects whose leases have expired, as selected by the arguments of `reclaim`."""
         query = {"tenant_id": self._tenants, "state": State.CLAIMED.value, "claimed_by": {"$ne": except_worker}, **DUE}
         find = partial(self._find, EFFECTS, fields=["claimed_by", "queue", "ordering_key", "spared"], lenient=True)
         if only is not None:
@@ -136,7 +145,10 @@ class Reclaiming(EffectCollections):
         return find(query, hint="live", sort=OLDEST_DUE, limit=limit, batch_size=limit + 1)
 
     def _spared(self, expired: Sequence[Mapping[str, Any]], stopped_workers: Collection[str]) -> Sequence[Any]:
-        """Return the ids of the effects whose workers end their runs; see `LeaseStore.record_ends`."""
+        """Return the ids of the expired effects whose reclaim uses no attempt, because their worker ends their runs.
+
+        Some workers end a run themselves when they cannot renew its lease; see `LeaseStore.record_ends`.
+        """
         workers = list({stored_text(effect, "claimed_by") for effect in expired}.difference(stopped_workers))
         try:
             ends = decode_ends(self._find(WORKERS, {"_id": {"$in": workers}}, [ENDS], hint=BY_ID, lenient=True))

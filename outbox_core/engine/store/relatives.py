@@ -1,4 +1,8 @@
-"""Revoking tasks and running them again."""
+"""Revoke tasks, run them again, and read their links to chords, called tasks and replacements.
+
+A task that calls Celery's `replace` is "continued" until the last task of the new canvas takes over its id. Its state
+is done, but it can still be revoked.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ _FIELDS = [
 ]
 _UNFINISHED = {"state": {"$in": [state.value for state in UNFINISHED]}}
 _REVOKE_ROUNDS = 3
-"""A task can be replaced, and that replacement take over its id, between a read and a write."""
+"""How often `revoke` tries. Between its read and its write, a task can be replaced and its id taken over."""
 
 
 class RelativeWrites(EffectCollections):
@@ -74,6 +78,7 @@ class RelativeWrites(EffectCollections):
         return [_revoked(row) for row in rows if row.is_revoked and (row.effect_id in written or bool(row.replaced_by))]
 
     def _mark_revoked(self, rows: Sequence[StoredEffect], *, terminate: bool) -> None:
+        """Mark tasks as revoked. A continued task ends at once, because no worker will claim it."""
         by_queue: dict[str, list[str]] = defaultdict(list)
         for row in rows:
             if not row.is_continued:
@@ -96,7 +101,7 @@ class RelativeWrites(EffectCollections):
         self._update_all({**self._with_ids(keys), **CONTINUED}, [{"$set": {"done_at": NOW, "updated_at": NOW}}])
 
     def _has_unfinished(self, task: StoredEffect, transaction: Transaction | None = None) -> bool:
-        """Return whether a task is unfinished, or one of those that have replaced it."""
+        """Return whether a task, or any task that has replaced it directly or indirectly, is unfinished."""
         level: Sequence[StoredEffect] = [task]
         seen: set[str] = set()
         while level and not any(one.is_unfinished for one in level):

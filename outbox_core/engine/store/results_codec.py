@@ -1,4 +1,4 @@
-"""The stored form of task results."""
+"""The filters and documents with which the result backend "outbox" reads and stores results."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ TASK_FIELDS = (
 )  # fmt: skip
 
 NOT_RELAYED = {"outcome": {"$ne": RELAYED}}
-"""Leaves out a staged call that was merged, so that its id leads to its receipt."""
+"""A filter that omits a staged call that was merged. A lookup of its id then uses the receipt of the merge."""
 
 FORGET = [{"$set": {"result": {"$literal": ""}}}]
+"""The update that erases a task's result, for Celery's `forget()`."""
 
 
 def result_key(task_id: str) -> str:
@@ -50,5 +51,5 @@ def forget_filter(tenant_id: str, task_id: str) -> dict[str, Any]:
 
 
 def value_document(key: str, value: StoredValue, now: datetime, keep: timedelta | None) -> dict[str, Any]:
-    """Build the document for a value."""
+    """Build the document that stores a value under a key. It expires after `keep`, or never if `keep` is None."""
     return {"_id": key, "value": value.text, "run": value.run, "expires_at": None if keep is None else now + keep}

@@ -1,4 +1,7 @@
-"""The reads with which a revocation reaches a call that had not committed."""
+"""The reads that apply a revocation to a call whose transaction had not committed when it was revoked.
+
+A revocation cannot mark a call that it cannot see, so it is also stored by itself; see `engine/run/revocations.py`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _MAX_TRIALS = 1_000
 
 
 class Revocations(EffectCollections):
-    """The methods of `EffectWriter` for remembered revocations."""
+    """The methods of `EffectWriter` that read stored revocations and detect uncommitted calls."""
 
     def revocation_times(self, effect_ids: Collection[str]) -> Mapping[str, datetime]:
         tenants = {self._tenant, *self._others}

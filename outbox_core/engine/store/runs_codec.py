@@ -1,4 +1,4 @@
-"""The stored form of run records."""
+"""The stored form of run records, each of which has the result or error of a bot's run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The filter and update of each edge in the state machine of an effect."""
+"""Build the MongoDB filter and update for each edge, or state transition, in `engine/model/states.py`.
+
+`edge_filter` contains the fence: a worker's write matches an effect only while the effect has the `claim_id` of that
+worker's claim. `edge_update` computes due times and leases from the server's clock, so workers' clocks need not agree.
+"""
 
 from __future__ import annotations
 
@@ -70,9 +74,10 @@ _PENDING_UNLESS_CLAIMED = {"$cond": [_IS_CLAIMED, "$state", State.PENDING.value]
 
 
 def revoke_update(queue: str, *, terminate: bool = False) -> list[dict[str, Any]]:
-    """Return the update that revokes a task of a stored queue. It then waits for no time, limit or ordering key.
+    """Return the update that revokes a task of a stored queue.
 
-    With `terminate`, it also names the claim whose run must end, if the task is claimed.
+    The task then waits for no time, limit or ordering key, so a worker soon claims and drops it. With `terminate`, the
+    update also records the claim whose run must end, if the task is claimed.
     """
     unlimited = {"$literal": unlimited_queue(queue) or None}
     fields = {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED, "state": _PENDING_UNLESS_CLAIMED, "queue": unlimited}
@@ -82,7 +87,7 @@ def revoke_update(queue: str, *, terminate: bool = False) -> list[dict[str, Any]
 
 
 def reclaim_update(values: TransitionValues, spared_ids: Sequence[Any]) -> list[dict[str, Any]]:
-    """Return the update of RECLAIM. The effects in `spared_ids` count it in `spared` instead of `attempts`."""
+    """Return the update of RECLAIM. For the effects in `spared_ids`, it increments `spared` instead of `attempts`."""
     fields = edge_update(RECLAIM, values)[0]["$set"]
     if spared_ids:
         spared = {"$in": ["$_id", {"$literal": list(spared_ids)}]}
@@ -94,7 +99,11 @@ def reclaim_update(values: TransitionValues, spared_ids: Sequence[Any]) -> list[
 def edge_filter(
     edge: Edge, tenant_id: str | dict[str, Any], effect_ids: Iterable[Any], claim_id: str = ""
 ) -> dict[str, Any]:
-    """Return a filter that matches the given effects only if they can take this edge."""
+    """Return a filter that matches the given effects only if the edge applies to them.
+
+    It checks the source state, the edge's guard and the fence, which is the `claim_id`. Raises InvariantError if the
+    edge requires a `claim_id` and none is given.
+    """
     if edge.fence is Fence.HOLD and not claim_id:
         raise InvariantError(f"{edge.name} without a claim_id")
     query: dict[str, Any] = {"_id": {"$in": list(effect_ids)}, "tenant_id": tenant_id}
@@ -110,7 +119,7 @@ def edge_filter(
 
 
 def claims_filter(edge: Edge, tenant_id: str | dict[str, Any], claim_ids: Mapping[str, str]) -> dict[str, Any]:
-    """Like `edge_filter`, given the claim of each effect. Each effect is compared with its own."""
+    """Return `edge_filter` for effects of several claims. `claim_ids` has the id that each effect must still have."""
     first, *others = dict.fromkeys(claim_ids.values())
     query = edge_filter(edge, tenant_id, claim_ids, first)
     if not others:
@@ -127,7 +136,8 @@ def edge_update(
 ) -> list[dict[str, Any]]:
     """Return an edge's update pipeline. Strings use $literal, so a leading $ is not read as a field path.
 
-    `ran` has the period of each effect's run, and `results` those results that are not in `values`, by id.
+    `ran` and `results` let effects with different values share one update. By effect id, `ran` has the period of each
+    run, and `results` has the results that are not in `values`.
     """
     # Always a pipeline: plain operators save only about 5 µs per effect and would need a second form of each edge.
     fields: dict[str, Any] = {"state": edge.target.value, "updated_at": NOW}
@@ -152,7 +162,7 @@ def edge_update(
         fields["not_before"] = not_before
     fields |= _flags(edge) | _ordering(edge) | _start_mark(edge) | _interruption(edge, values)
     fields |= _unused_claim(edge, values)
-    if edge is RENEW:  # One that changes nothing is no write, so it does not abort the transaction of a step.
+    if edge is RENEW:  # A renewal that changes nothing is no write, so it does not abort a step's transaction.
         fields["updated_at"] = {"$cond": [{"$gt": [not_before, "$not_before"]}, NOW, "$updated_at"]}
     if edge is RECLAIM:
         fields |= _reclaim(values)
@@ -166,13 +176,16 @@ def edge_update(
         fields["ran"] = own_entry({effect_id: list(period) for effect_id, period in ran.items()})
     if results:
         fields["result"] = {"$ifNull": [own_entry(results), "$result"]}
-    if edge.remembered and not (values.wait and values.wait.is_held):  # Those runs would fill the history.
+    if edge.remembered and not (values.wait and values.wait.is_held):  # Held runs would fill the history.
         fields["history"] = _history(edge, values, fields.get("ran"))
     return [{"$set": fields}]
 
 
 def _start_mark(edge: Edge) -> dict[str, Any]:
-    """Mark a unique task that is pending again. Its next run skips recorded work, so it must take no further call."""
+    """Return the field that marks a unique task as `may_have_run` when it becomes pending again.
+
+    Its next run skips the work that is already recorded, so no further call may be merged into it.
+    """
     is_requeued = State.CLAIMED in edge.sources and edge.target is State.PENDING
     if not is_requeued or edge in (PASS_OVER, REROUTE):  # These two are decided before the task runs.
         return {}
@@ -180,19 +193,25 @@ def _start_mark(edge: Edge) -> dict[str, Any]:
 
 
 def _interruption(edge: Edge, values: TransitionValues) -> dict[str, Any]:
-    """Mark a run whose process could not report `calls_ordinary`. Unlike the history, this outlasts an erasure."""
+    """Return the field that marks a task as `interrupted`, if its run was killed or its lease has expired.
+
+    The run could not report `calls_ordinary`. The history also shows the interruption, but an erasure removes it.
+    """
     was_killed = values.error_class in (*KILLED, BotOverstayedError.__name__)
     return {"interrupted": True} if edge is RECLAIM or was_killed or values.interrupted else {}
 
 
 def _unused_claim(edge: Edge, values: TransitionValues) -> dict[str, Any]:
-    """Count a claim that has certainly started no run. Any other claim may have, even if it leaves no trace."""
+    """Return the field that counts a claim which has certainly started no run.
+
+    Any other claim may have started one, even if nothing in the document shows it.
+    """
     is_unused = values.unstarted or edge in (PASS_OVER, REROUTE, BLOCK, PAUSE)
     return {"unused_claims": _plus_one("unused_claims")} if is_unused else {}
 
 
 def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
-    """Return the fields with which an effect starts again."""
+    """Return the fields that are reset when an effect starts again, for example after an operator's retry."""
     fields: dict[str, Any] = {}
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
@@ -212,7 +231,11 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
 
 
 def _retention(edge: Edge, values: TransitionValues) -> dict[str, Any]:
-    """Return when a task expires or, if it may still be needed then, when a worker decides that."""
+    """Return the fields that say how long a finished task is kept.
+
+    MongoDB deletes the task at `expires_at`. A task that may still be needed then gets `review_at` instead, the time at
+    which a worker decides whether to delete it.
+    """
     if edge is RERUN:
         return dict.fromkeys(("expires_at", "review_at"), "$$REMOVE")
     if edge.target is not State.DONE or values.replaced_by:
@@ -231,23 +254,24 @@ def _retention(edge: Edge, values: TransitionValues) -> dict[str, Any]:
 
 
 def own_entry(entries: Mapping[str, object], key: str = "$_id") -> dict[str, Any]:
-    """Return an expression for an effect's own entry, or null if it has none."""
+    """Return an expression that looks up each document's `key` in `entries`. It gives null for a missing key."""
     values = {"$literal": [*entries.values(), None]}
     return {"$arrayElemAt": [values, {"$indexOfArray": [{"$literal": list(entries)}, key]}]}
 
 
 def _retry_fields(retry: NewTask) -> dict[str, Any]:
+    """Return the fields that replace a task's stored call with its retry."""
     fields: dict[str, Any] = {name: {"$literal": value} for name, value in call_fields(retry).items()}
     fields["queue"] = {"$cond": ["$revoked", "$queue", fields["queue"]]}
     if ids := chunk_ids(retry.message):  # Its steps may need the other chunks.
         fields["chunks"] = with_chunks(ids, {"$cond": ["$steps", "$chunks", []]})
-    if retry.new_arguments:  # Those of a newer call must not replace them.
+    if retry.new_arguments:  # The arguments of a newer debounced call must not replace the retry's.
         fields["debounce_key"] = "$$REMOVE"
     return fields
 
 
 def _given(values: TransitionValues) -> dict[str, Any]:
-    """Return the fields that an outcome writes."""
+    """Return the fields that store an outcome's values, such as its result, error or retry."""
     texts = {"outcome": values.outcome, "result": values.result, "message": values.message}
     fields: dict[str, Any] = {name: {"$literal": text} for name, text in texts.items() if text}
     if values.error:
@@ -265,7 +289,7 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         fields |= path_fields(values.path)
     if values.failed_steps is not None:
         fields |= failed_steps_fields(values.failed_steps)
-    if values.replaced_by:  # The id is kept until the last of them takes it over.
+    if values.replaced_by:  # The task has no `done_at` until the last task of its replacement takes over the id.
         fields["replaced_by"] = {"$literal": list(values.replaced_by)}
         fields["outcome"] = {"$cond": ["$revoked", DropReason.REVOKED.value, fields["outcome"]]}
         fields["done_at"] = {"$cond": ["$revoked", NOW, "$$REMOVE"]}
@@ -281,7 +305,11 @@ def _given(values: TransitionValues) -> dict[str, Any]:
 
 
 def _reclaim(values: TransitionValues) -> dict[str, Any]:
-    """Return the fields that end an expired claim. The effect is not blamed if its worker was asked to stop."""
+    """Return the fields that end an expired claim.
+
+    The effect uses an attempt and is next claimed alone, because it may have killed its worker. Neither happens if the
+    worker was asked to stop, or if the effect ran in a batch with other calls.
+    """
     stopped = {"$in": ["$claimed_by", {"$literal": list(values.stopped_workers)}]}
     is_blameless = {"$or": [stopped, _WAS_SHARED]}
     return {
@@ -293,7 +321,7 @@ def _reclaim(values: TransitionValues) -> dict[str, Any]:
 
 
 def _ordering(edge: Edge) -> dict[str, Any]:
-    """Return the fields that take or free an ordering key; see `Edge`."""
+    """Return the fields with which an effect acquires or frees its ordering key; see `Edge`."""
     changed = {"key_changed": {"$cond": ["$ordering_key", True, "$$REMOVE"]}}
     if edge is UNBLOCK:
         return {"key_held": True, "key_changed": "$$REMOVE"}
@@ -337,6 +365,7 @@ def _history(edge: Edge, values: TransitionValues, ran: object) -> dict[str, Any
 
 
 def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401, PLR0911 - an aggregation expression
+    """Return an expression for the new due time or end of the lease, or None if the edge does not change it."""
     deadline = {"$add": [NOW, int(values.duration.total_seconds() * 1000)]}
     match edge.not_before:
         case NotBefore.KEEP:
@@ -364,14 +393,20 @@ def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401, P
 
 
 def _end_of_wait(wait: Wait | None) -> dict[str, Any]:
-    """The task is due at once if it was revoked, or has received something, during the run that began the wait."""
+    """Return an expression for when a suspended task is due.
+
+    It is due at once if it was revoked, or has received a signal or a result, during the run that began the wait.
+    """
     if wait is None:
         raise InvariantError("a suspension without a wait")
     return {"$cond": [{"$or": ["$revoked", {"$gt": ["$received", wait.received]}]}, NOW, wait.until]}
 
 
 def _plus_one(field: str, unreadable: int = 0) -> dict[str, Any]:
-    """Increment a counter. A non-numeric value is reset so that it does not fail the whole batch."""
+    """Return an expression for a counter plus one.
+
+    A non-numeric value counts as `unreadable`, so that one damaged document does not fail the whole update.
+    """
     return {"$add": [{"$cond": [{"$isNumber": f"${field}"}, f"${field}", unreadable]}, 1]}
 
 

@@ -1,4 +1,4 @@
-"""Workers' reports on MongoDB."""
+"""Store and read, on MongoDB, the reports in which workers describe themselves."""
 
 from __future__ import annotations
 
@@ -74,7 +74,11 @@ class MongoWorkers:
         return names or self._default_queues_of_senders()
 
     def _default_queues_of_senders(self) -> frozenset[str]:
-        """A sender that has not used its default queue may not have set it, so the others are preferred."""
+        """Return the default queues that the senders of the newest calls have recorded.
+
+        A default queue to which one of the calls was actually sent is preferred, because a sender that does not use its
+        default queue may not have configured it.
+        """
         calls = next(filter(None, map(self._newest_calls, _SAMPLES)), [])
         pairs = {(broker_queue(stored_text(call, "queue")), stored_text(call, "default_queue")) for call in calls}
         named = frozenset(default for _queue, default in pairs if default)
@@ -98,6 +102,7 @@ class MongoWorkers:
         return self._may_stage
 
     def _has_earlier_release(self) -> bool:
+        """Return whether a live worker runs a release that cannot complete staged work."""
         live = {"seen_at": {"$gt": estimated_now(self._database) - SILENT_AFTER}, "stopped": {"$ne": True}}
         with translated():
             return self._workers.find_one({**live, "relays_staged": {"$ne": True}}, ["_id"]) is not None

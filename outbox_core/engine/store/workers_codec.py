@@ -21,7 +21,7 @@ WORKERS = "workers"
 
 
 def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list[dict[str, Any]]:
-    """Return the update that stores a report in the document with its `worker_id`."""
+    """Return the update that stores a report in its worker's document, except for the `unchanged` fields."""
     listed = ("queues", "tasks", "topics", "schedules", "unique", "keyed", "bots")
     lists = {name: list(getattr(report, name)) for name in listed}
     lists["parameters"] = [[bot_id, *names] for bot_id, names in report.parameters.items()]
@@ -35,7 +35,7 @@ def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list
 
 
 def decode_workers(documents: Iterable[Mapping[str, Any]], now: datetime) -> list[Worker]:
-    """Decode and sort the documents that have valid times."""
+    """Decode workers' reports, sorted by name and start time. Reports with invalid times are skipped."""
     dated = [one for one in documents if all(isinstance(one.get(at), datetime) for at in ("started_at", "seen_at"))]
     return sorted((_decode(one, now) for one in dated), key=lambda worker: (worker.name, worker.started_at))
 
@@ -79,7 +79,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
 
 
 def decode_peer(document: Mapping[str, Any]) -> Peer:
-    """Decode the fields by which workers divide new work. A worker of an earlier release has no topics."""
+    """Decode the fields of a report by which workers divide new work. A worker of an earlier release has no topics."""
     topics = frozenset(_names(document.get("topics")))
     return Peer(str(document["_id"]), topics, document.get("full") is True, stored_count(document, "concurrency"))
 
@@ -99,7 +99,7 @@ def _retentions(stored: object) -> dict[str, timedelta]:
 
 
 def _entries(stored: object, *types: type) -> list[list[Any]]:
-    """Return the entries of a list whose values have these types."""
+    """Return the entries of a stored list that are themselves lists, with values of exactly these types."""
     entries = [one for one in stored if isinstance(one, list)] if isinstance(stored, list) else []
     return [one for one in entries if tuple(map(type, one)) == types]
 
