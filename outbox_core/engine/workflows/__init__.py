@@ -1,1 +1,1 @@
-"""The records of chords and steps, which commit together with a task's outcome."""
+"""The stored state of chords and of tasks' steps, and the calls that are stored with an outcome to update it."""

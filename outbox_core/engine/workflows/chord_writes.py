@@ -1,4 +1,4 @@
-"""The changes to a chord that a call can carry. They are stored together with that call."""
+"""The changes to a chord that a call can carry. Each is stored together with its call; see `chords.py`."""
 
 from __future__ import annotations
 
@@ -25,18 +25,20 @@ class ChordMember(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ChordStarted:
-    """A new chord. `body` is its encoded signature, and `outer` are the other chords' members in that."""
+    """The creation of a chord."""
 
     chord_id: str
     body: str
+    """The encoded signature of the body."""
     shape: Shape
     place: Place | None = None
     outer: tuple[ChordMember, ...] = ()
+    """The tasks in the body that are members of other chords, which enclose this one."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberAdded:
-    """A task that a member added with `add_to_chord`."""
+    """The addition of a member to a chord, which another member has requested with `add_to_chord`."""
 
     chord_id: str
     task_id: str
@@ -44,33 +46,40 @@ class MemberAdded:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """How a member ended. `value` is its encoded result or exception. Without one, `reason` says why it failed."""
+    """The record of how one member of a chord has ended."""
 
     chord_id: str
     task_id: str
     succeeded: bool
     value: str = ""
+    """The member's encoded result or exception."""
     reason: str = ""
+    """Why the member failed, if there is no `value`."""
     root_id: str = ""
     caller_id: str = field(default="", compare=False)
-    """The task whose `step.call` has only this member, if `value` can be that step's value. It is not stored."""
+    """The task whose `step.call` has only this member, if `value` can be the step's value. It is not stored."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChordEnded:
-    """The body or the error links were called. The chord's documents are then kept for `keep`."""
+    """The record that a chord's body or error links were called."""
 
     chord_id: str
     succeeded: bool
     keep: timedelta
+    """How long the chord's documents are kept afterwards."""
     round: str = ""
+    """The round that has ended; see `ChordHead.round`."""
     body: str = ""
-    """Replaces the stored body, unless it is empty."""
+    """A replacement for the stored body, or "" to keep it."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChordReopened:
-    """The chord waits for these members again, and then ends once more. Its documents no longer expire."""
+    """The start of a new round, in which a chord waits for the members in `task_ids` again and then ends again.
+
+    It cancels the expiry of the chord's documents.
+    """
 
     chord_id: str
     round: str
@@ -79,7 +88,7 @@ class ChordReopened:
 
 @dataclass(frozen=True, slots=True)
 class ChordKept:
-    """The chord's results are still needed, for at least `keep`."""
+    """A request to keep a chord's documents for `keep` from now, because its results are still needed."""
 
     chord_id: str
     keep: timedelta

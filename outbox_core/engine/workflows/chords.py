@@ -1,9 +1,14 @@
-"""Chords: the members that a body waits for, and the part that each reports when it ends.
+"""The model of chords, and the calls that record their progress and end them.
 
-A write to a chord travels with a call of the `CHECK` task, so it is stored wherever and whenever that call is: with the
-members' calls, in a caller's transaction, or with a member's fenced outcome. The check follows that commit. No
-counter is shared, so members never conflict with each other. The worker that stores a success makes the check itself,
-and the stored call runs only if that worker fails to.
+A chord's body waits for its members. When a member ends, it stores a part, the record of its result or failure. A check
+then finds out whether all members have ended. If so, it stores a call of the built-in task `END`, which calls the body
+or the error links. Members share no counter, so their writes never conflict.
+
+Every write to a chord is carried by a call of the built-in task `CHECK`, and is stored whenever that call is: with the
+members' calls, in a caller's transaction, or with a member's fenced outcome. The check always follows that commit.
+
+For example, worker A stores the success of the last member together with a delayed `CHECK` call. A then makes the check
+itself, and marks the call as done. If A dies first, the call becomes due and worker B makes the check.
 """
 
 from __future__ import annotations
@@ -37,10 +42,15 @@ CHECK = "outbox.chord_check"
 END = "outbox.chord_end"
 
 _CHECK_DELAY = timedelta(seconds=5)
+"""How long a stored check waits after a member's success, so that the member's worker can make the check first."""
 
 
 class ChordState(StrEnum):
-    """What a check finds. A chord that ended as FAILED can still succeed, if its failed members are replayed."""
+    """The result of checking a chord.
+
+    SUCCEEDED and FAILED mean that all members have ended and the chord must be ended, and ENDED that this was done. A
+    chord that has failed can still succeed, if its failed members are retried.
+    """
 
     WAITING = "waiting"
     SUCCEEDED = "succeeded"
@@ -58,27 +68,32 @@ class ChordCheck(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Chord:
-    """A stored chord. `shape` includes the added members, and `parts` has those that have ended, by task id."""
+    """A stored chord with its members."""
 
     body: str
+    """The encoded signature of the body."""
     shape: Shape
+    """The ids of the members, including those from `add_to_chord`."""
     parts: Mapping[str, Part]
+    """The parts of the members that have ended, by task id."""
     head: ChordHead
 
 
 @dataclass(frozen=True, slots=True)
 class ChordHead:
-    """A stored chord without its members. `round` changes when it is reopened, and it has ever `failed` or not.
-
-    `later` includes the ids of the tasks in its body.
-    """
+    """A stored chord without its members."""
 
     round: str
+    """The id of the current wait for the members. It is "" at first, and changes when the chord is reopened."""
     succeeded: bool
     failed: bool
+    """Whether the chord has ended with a failure in any round."""
     outer: tuple[ChordMember, ...]
+    """The tasks in the body that are members of other chords."""
     later: tuple[str, ...]
+    """Ids that are related to the chord, including those of the tasks in its body."""
     has_predecessor: bool
+    """Whether the chord follows another task or chord."""
 
 
 def task_ids(shape: Shape) -> Iterator[str]:
@@ -91,16 +106,20 @@ def task_ids(shape: Shape) -> Iterator[str]:
 
 
 def end_task_id(chord_id: str, state: ChordState, round_id: str = "") -> str:
-    """Return the id of a chord's `END` task. In each round, it allows one for success, and one for failure."""
+    """Return the id of a chord's `END` task.
+
+    The id is deterministic, so repeated checks store at most one end for success and one for failure in each round.
+    """
     return f"{sha256((chord_id + round_id).encode()).hexdigest()[:32]}:{state}"
 
 
 def check_call(
     entropy: Entropy, tenant_id: str, queue: str, write: ChordWrite, headers: Mapping[str, object] | None = None
 ) -> NewTask:
-    """Return the call that carries a write to its chord, for the workers of a stored queue.
+    """Return a call of `CHECK` that carries a write to its chord, for the workers of a stored queue.
 
-    With a member's `headers`, the body is called in the context that signal receivers build from them.
+    `headers` are a member's headers. The body is then called in the context that the receivers of Celery's signals
+    build from them.
     """
     return NewTask(
         tenant_id=tenant_id,
@@ -126,7 +145,10 @@ def ending_call(check: NewTask | Effect, message: str, found: ChordCheck) -> New
 
 
 def with_deferred_checks(calls: Sequence[NewTask]) -> tuple[list[NewTask], dict[tuple[str, str], NewTask]]:
-    """Delay the checks that follow a success. Returns all calls, and those checks by tenant and chord."""
+    """Delay the checks that follow a member's success, because the worker makes them itself after the commit.
+
+    Returns all calls, and the delayed checks by tenant id and chord id.
+    """
     checks = {}
     for call in without_needless_checks(calls):
         if isinstance(call.chord_write, Part) and call.chord_write.succeeded:
@@ -136,7 +158,10 @@ def with_deferred_checks(calls: Sequence[NewTask]) -> tuple[list[NewTask], dict[
 
 
 def without_needless_checks(tasks: Sequence[NewTask]) -> list[NewTask]:
-    """Keep one check of each chord that these calls may complete, and every other call."""
+    """Return the calls with only one check for each chord that they may complete, and none for other chords.
+
+    Calls that carry no write to a chord are all kept.
+    """
     others = []
     checks = {}
     for task in tasks:
@@ -149,6 +174,7 @@ def without_needless_checks(tasks: Sequence[NewTask]) -> list[NewTask]:
 
 
 def _may_complete(write: ChordWrite) -> bool:
+    """Return whether a chord may have no member left to wait for after this write."""
     if isinstance(write, ChordStarted):
         return not any(task_ids(write.shape))
     return isinstance(write, Part) or (isinstance(write, ChordReopened) and not write.task_ids)
@@ -157,7 +183,7 @@ def _may_complete(write: ChordWrite) -> bool:
 def failed_parts(
     entropy: Entropy, tenant_id: str, queue: str, members: Iterable[ChordMember], reason: str
 ) -> list[NewTask]:
-    """Return the calls that report members as failed, because a task that they depend on ended without reporting."""
+    """Return the calls that report members as failed, for when a task that they depend on has ended without a part."""
     parts = [Part(member.chord_id, member.task_id, succeeded=False, reason=reason) for member in members]
     return [check_call(entropy, tenant_id, queue, part) for part in parts]
 

@@ -1,4 +1,7 @@
-"""The stored form of a chord: one document for the chord, and one for each member."""
+"""The stored form of a chord: one document for the chord, and one for each member.
+
+A member's document also stores its part, the record of how it has ended.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +36,11 @@ CHORDS = "chords"
 _NOT_ENDED = True
 _ENDED = False
 _ENDED_WITH_LARGE_RESULT = "upgrade"
-"""An earlier release sees that the member has ended, but postpones the chord's end."""
+"""A worker of an earlier release, which cannot read large results, sees the member as ended but postpones the end."""
 
 
 class ChordUpdate(NamedTuple):
-    """An upsert of the document `key` or, if it is None, an update of every document of the chord."""
+    """An upsert of the document `key` or, if `key` is None, an update of every document of the chord."""
 
     chord_id: str
     key: str | None
@@ -46,7 +49,7 @@ class ChordUpdate(NamedTuple):
 
 
 def chord_key(tenant_id: str, chord_id: str, task_id: str = "#") -> str:
-    """Return the id of a member's document, or of the chord's own."""
+    """Return the id of a member's document or, without `task_id`, of the chord's document."""
     return f"{tenant_id}|{chord_id}|{task_id}"
 
 
@@ -68,7 +71,7 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
             values = {"task_id": task_id, "member": True, "added_at": now, "expires_at": None}
             yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, task_id), values, {"waiting": _NOT_ENDED})
         case Part():
-            # It creates a document only if the chord has expired, or has not been told of this member yet.
+            # The upsert inserts only if the chord has expired, or if the member has not been added to it yet.
             on_insert = {"task_id": write.task_id, "expires_at": now + RUN_TTL}
             yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, write.task_id), _part_values(write), on_insert)
         case ChordEnded(_, succeeded, keep, round_id, body):
@@ -121,7 +124,7 @@ def _chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | Non
 
 
 def decode_head(own: Mapping[str, Any]) -> ChordHead:
-    """Decode a chord's own document."""
+    """Decode the document of the chord itself, as opposed to those of its members."""
     place = stored_place(own.get("place"))
     return ChordHead(
         round=stored_text(own, "round"),

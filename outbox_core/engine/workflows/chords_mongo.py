@@ -1,4 +1,4 @@
-"""Reading chords, and failing those that wait for discarded calls."""
+"""Read and write chords on MongoDB, and fail the chords that wait for a call which was discarded as a duplicate."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Chords(EffectCollections):
             {"$match": {"_id": {"$in": [chord_key(*one) for one in chords]}, "tenant_id": self._tenants}},
             {"$project": dict.fromkeys(("tenant_id", "chord_id", "succeeded", "failed", "round", "ended_round"), 1)},
             _any_member("waiting", "chord_id", {"waiting": True}),
-            # This search reads all members, so a chord that waits gets an id that has none.
+            # The next lookup may read every member. A chord that still waits skips it, by looking up an empty id.
             {"$set": {"complete_id": {"$cond": [{"$size": "$waiting"}, "", "$chord_id"]}}},
             _any_member("unsuccessful", "complete_id", {"member": True, "succeeded": {"$ne": True}}),
         ]
@@ -76,9 +76,10 @@ class Chords(EffectCollections):
         return None
 
     def _parts_of_duplicates(self, tasks: Sequence[NewTask], duplicates: Container[str]) -> list[NewTask]:
-        """Return the calls that fail what waits for discarded calls.
+        """Return the calls that fail the work which waits for calls that were discarded because their ids exist.
 
-        That is each chord to which the stored call does not report and the rest of a follow-on's canvas.
+        A chord would wait forever for a discarded member, so it fails unless the existing task reports to it too. If
+        the discarded call was to follow another task, the rest of its canvas fails as well.
         """
         discarded = [task for task in tasks if task.task_id in duplicates and task.bot_id != END]
         discarded = [task for task in discarded if task.members or task.follows]
@@ -108,10 +109,12 @@ class Chords(EffectCollections):
 
 
 def _any_member(name: str, id_field: str, query: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stage that joins, as `name`, one document of the chord that matches `query`."""
     return first_of_tenant(CHORDS, name, (id_field, "chord_id"), [{"$match": query}], ["_id"])
 
 
 def _state(own: Mapping[str, Any]) -> ChordState:
+    """Return a chord's state, given its document with the lookups `waiting` and `unsuccessful`."""
     if own["waiting"]:
         return ChordState.WAITING
     ended = own if own.get("round") == own.get("ended_round") else {}

@@ -1,4 +1,9 @@
-"""The calls that tell others of a task that ended without running: its chords, and the tasks that it waits for."""
+"""Build the calls that inform the rest of a workflow when a task is stopped, replaced or cannot be run.
+
+A task that ends normally reports to its chords itself. Otherwise, calls of built-in tasks fail its chords, revoke the
+tasks that it waits for, and end the replaced tasks that it continues. A task continues a replaced one if it is in the
+canvas given to Celery's `replace`, and a later task of its chain will take over the replaced task's id.
+"""
 
 from __future__ import annotations
 
@@ -32,16 +37,23 @@ WRITE_RESULT = "outbox.write_result"
 FORGET_RESULTS = "outbox.forget_results"
 
 REFUSED_OUTCOME = "the outcome cannot be stored"
-"""Begins the error of a task whose outcome MongoDB can never accept."""
+"""The beginning of the error message of a task whose outcome MongoDB can never accept."""
 
 _REPORTING = frozenset({REVOKE_CHILDREN, END_REPLACED, CLOSE_REPLACED, STORE_REVOKED, STORE_RESULT})
+"""The built-in tasks that store or clean up after the end of other tasks. They run even after a revoked task."""
+
 _WITHOUT_PART = frozenset({DropReason.REVOKED, DropReason.EXPIRED, DropReason.IGNORED})
+"""The outcomes with which a task ends without reporting to its chords."""
 
 
 def calls_after_outcome(
     entropy: Entropy, effect: Effect, settled: Settlement, follow_ons: Sequence[NewTask]
 ) -> list[NewTask]:
-    """Return the calls for a claimed task that was revoked, expired, raised Ignore or could not be run."""
+    """Return the calls to store with the outcome of a task that failed, was revoked, expired or raised Ignore.
+
+    They fail the chord members for which `follow_ons`, the calls that the run has produced, have no report. Depending
+    on the outcome, they also end the replaced tasks that the task continues, and revoke the tasks that it waits for.
+    """
     call = effect.call
     if call is None or not (call.members or call.workflow or call.continues):
         return []
@@ -64,7 +76,7 @@ def calls_after_outcome(
 
 
 def failing_after_run(entropy: Entropy, effect: Effect, error: str) -> list[NewTask]:
-    """Return the call that runs the error links, and fails the later steps, of a task that fails after its run."""
+    """Return the call that runs a task's error links and fails the rest of its canvas, if its outcome is refused."""
     if effect.call is not None and effect.name == END:
         return _failing_body(entropy, effect, effect.call.message, error)
     if effect.call is None or OWN_TASKS.match(effect.name):
@@ -93,7 +105,11 @@ def _failing_body(entropy: Entropy, end: Effect, message: str, error: str) -> li
 
 
 def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence[NewTask]) -> list[NewTask]:
-    """Return what to store for a run that ended by itself after its task was revoked, so that nothing continues it."""
+    """Return the calls to store instead of `follow_ons`, for a task that was revoked but has finished its run.
+
+    Nothing may continue the task. Its chord members are reported as failed, and the calls that were to follow it are
+    stored as revoked.
+    """
     members = list(effect.call.members if effect.call else ())
     calls = []
     for task in follow_ons:
@@ -107,7 +123,7 @@ def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence
 
 
 def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: str, reason: str) -> list[NewTask]:
-    """Return the calls, in a stored queue, for a task that an operator cancels or discards."""
+    """Return the calls that fail the chords, and end the relatives, of a task that an operator cancels or discards."""
     parts = failed_parts(entropy, task.tenant_id, queue, task.members, reason)
     return [*parts, *ending_relatives(entropy, task, queue)]
 
@@ -120,13 +136,19 @@ def ending_relatives(entropy: Entropy, task: StoredEffect, queue: str) -> list[N
 
 
 def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequence[Sequence[str]]) -> NewTask:
-    """Return the call that tells the result backend of cancelled tasks. Operators' tools have no backend."""
+    """Return the call that marks cancelled tasks as revoked in the result backend.
+
+    A worker must do this, because operators' tools have no result backend.
+    """
     message = plain_message(*tasks)
     return NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=STORE_REVOKED, message=message, queue=queue)
 
 
 def replacing_ids(task_id: str, follow_ons: Sequence[NewTask]) -> tuple[str, ...]:
-    """Return the ids in the canvas that replaces a task, if a later task of it will take over the id."""
+    """Return the ids of the other tasks in the canvas that replaces a task.
+
+    The result is empty unless a later task of the canvas, which is not stored yet, will take over `task_id`.
+    """
     places = [
         task.chord_write.place if isinstance(task.chord_write, ChordStarted) else task.place for task in follow_ons
     ]
@@ -140,7 +162,10 @@ def replacing_ids(task_id: str, follow_ons: Sequence[NewTask]) -> tuple[str, ...
 def continuing(
     follow_ons: Sequence[NewTask], replaced_ids: Sequence[str], origin: Origin | None = None
 ) -> list[NewTask]:
-    """Tell each call which of these replaced tasks wait for the rest of its chain, and their subscription."""
+    """Return the calls with `continues` set to the replaced tasks whose ids a later task of their chain takes over.
+
+    A call that continues a task, or reports to a chord, also inherits `origin`.
+    """
     begun = origin._replace(dependent=False, provisional=False) if origin else None
     calls = []
     for task in follow_ons:
@@ -151,11 +176,12 @@ def continuing(
 
 
 def revoking(entropy: Entropy, tenant_id: str, queue: str, children: Sequence[str]) -> list[NewTask]:
-    """Return the call that revokes the tasks that depend on one that has ended, if there are any."""
+    """Return a call that revokes `children`, the tasks that depend on an ended one, or nothing if there are none."""
     return _own_call(REVOKE_CHILDREN, entropy, tenant_id, queue, children)
 
 
 def _own_call(name: str, entropy: Entropy, tenant_id: str, queue: str, task_ids: Sequence[str]) -> list[NewTask]:
+    """Return a call of the built-in task `name` for these ids, or nothing if there are none."""
     if not task_ids:
         return []
     message = plain_message(*task_ids)

@@ -1,4 +1,12 @@
-"""What a task stores about the path that its runs take through its steps, so that a changed workflow is noticed."""
+"""The records with which a resumed task detects that its code has changed.
+
+A task with steps runs from its beginning each time that it resumes. Its path is the sequence of steps that a run
+reaches. Its open wait is the step in which it was suspended, and the next run must return there.
+
+For example, `checkout` is suspended in the wait `approval`, and a deploy then removes that wait. The next run reaches
+the new step `pay` without returning to `approval`. It has deviated from its path, so it is held: it is stopped before
+`pay`, and tried again later. A patch, made with `patched`, lets old and new calls follow different paths.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +24,7 @@ OPEN_WAIT = "open_wait"
 END = "the end of the task"
 REPLACEMENT = "a call of replace"
 WITHOUT_STEPS = "a transactional or batch version of the task"
-"""The places, other than steps, at which a run can leave its path."""
+"""Descriptions of the places, other than steps, at which a run can deviate from its path."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,21 +36,21 @@ class OpenWait:
     number: int = 0
     """The number of its step, or 0 for the latest step of that name."""
     claims: int = 0
-    """The task's count of claims. A claim by release 0.5.0, which may pass the wait, does not update it."""
+    """The task's count of claims. Release 0.5.0 does not update it, so a mismatch shows that the wait may be over."""
     beside_branches: bool = True
     """Whether other asyncio tasks or threads of the run were in progress."""
     in_branch: bool = True
-    """Whether the wait was in such a branch, and not in the task's own function."""
+    """Whether the wait was in a branch, which is an asyncio task or thread that the task's function had started."""
     patches: tuple[str, ...] = ()
     """The names that the run had passed to `patched`."""
     worker: str = ""
-    """The id of the run's worker, if the run had taken the new path of a patch."""
+    """The id of the run's worker, if the run had followed the new path of a patch."""
     unrecorded: tuple[str, ...] = ()
-    """The places at which the run left no record, such as a cancelled step. The next run may reach them again."""
+    """The places that the run reached but did not store, such as a cancelled step. The next run may reach them too."""
     held_at: str = ""
-    """Where the latest run was stopped, because it had left its path, such as "step 'pay'" or END."""
+    """Where the latest run was stopped because it had deviated from its path, such as "step 'pay'" or END."""
     held_since: datetime | None = None
-    """When a run was first stopped."""
+    """When a run was first stopped for deviating."""
 
     @property
     def label(self) -> str:
@@ -52,7 +60,7 @@ class OpenWait:
 
 @dataclass(frozen=True)
 class Patch:
-    """The answer of `patched` for one name."""
+    """The stored answer of `patched` for one name: whether the task follows the new path."""
 
     name: str
     is_new: bool
@@ -60,12 +68,16 @@ class Patch:
 
 @dataclass(frozen=True, kw_only=True)
 class PathChange:
-    """What the write of a step or an outcome changes. The defaults change nothing."""
+    """The changes to a task's path that are written with a step or an outcome. The defaults change nothing."""
 
     open_wait: OpenWait | None = None
+    """The new open wait."""
     closes_wait: bool = False
+    """Whether to remove the stored open wait, if there is no new one."""
     patches: tuple[Patch, ...] = ()
+    """The answers of `patched` to store."""
     forgotten_patches: tuple[str, ...] = ()
+    """The names whose stored answers are removed."""
     skipped_wait: str = ""
     """The label of an open wait to which the run did not return."""
     unreached: tuple[int, ...] | None = None
@@ -89,7 +101,11 @@ def place_of_step(name: str, number: int) -> str:
 
 
 def read_open_wait(document: Mapping[str, Any]) -> OpenWait | None:
-    """Return the open wait of a task's document, which may be damaged. A claim applies the same rule."""
+    """Return the open wait in a task's document, which may be damaged.
+
+    If the stored wait is missing or belongs to an earlier claim, it is derived from `waits_for`. `claimed_open_wait`
+    applies the same rule on the server.
+    """
     stored = document.get(OPEN_WAIT)
     if not isinstance(stored, dict) or stored.get("claims") != document.get("claims", 0):
         target = stored_text(document, "waits_for")

@@ -1,4 +1,4 @@
-"""The stored form of a task's open wait and patches."""
+"""The stored form of a task's open wait and patches, which `paths.py` explains."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ _IS_CURRENT = {"$eq": [f"${OPEN_WAIT}.claims", {"$ifNull": ["$claims", 0]}]}
 
 HAS_CURRENT_WAIT = {"$expr": _IS_CURRENT}
 WITH_OPEN_WAIT: list[dict[str, Any]] = [{"waits_for": {"$gt": ""}}, HAS_CURRENT_WAIT]
-"""The alternatives that match a task for which `read_open_wait` finds a wait."""
+"""The `$or` clauses that match a task for which `read_open_wait` finds a wait."""
 
 
 def claimed_open_wait(claims: object) -> dict[str, Any]:
-    """Return an expression for the open wait after a claim, which removes `waits_for` and sets these `claims`."""
+    """Return an expression for a task's open wait after a claim that sets its count of claims to `claims`.
+
+    A current open wait is kept. Otherwise one is built from `waits_for`, which the claim removes.
+    """
     kept = {"$mergeObjects": [f"${OPEN_WAIT}", {"claims": claims}]}
     copied = {"$cond": ["$waits_for", {"target": "$waits_for", "claims": claims}, "$$REMOVE"]}
     return {"$cond": [_IS_CURRENT, kept, copied]}
@@ -52,5 +55,5 @@ def _wait_document(wait: OpenWait) -> dict[str, Any]:
 
 
 def _patch_field(name: str) -> str:
-    """A name may contain characters that a field's name cannot."""
+    """Return the field that stores a patch. The name is hashed, because a field's name cannot have every character."""
     return f"patches.{sha256(name.encode()).hexdigest()[:16]}"

@@ -1,4 +1,4 @@
-"""Where a call or chord is in its workflow."""
+"""The record of where a call or chord is in its workflow."""
 
 from __future__ import annotations
 
@@ -9,24 +9,26 @@ if TYPE_CHECKING:
 
 
 class Place(NamedTuple):
-    """The ids around a call or chord. Only operators read them.
-
-    It follows the task or chord `after`, as an error link if `on_error`, or else was called by `parent`. It, or the
-    chain that it is a step of, is member `position` of `group`. `later` has ids of steps that are not stored yet, and
-    `ordinary` those that never will be.
-
-    A call of `outbox.publish` has the id and name of the ordinary task that it `publishes`.
-    """
+    """The ids that link a call or chord to the rest of its workflow, from which operators' views are built."""
 
     root: str = ""
+    """The id of the workflow's first task."""
     parent: str = ""
+    """The task that made the call, unless the call follows `after`."""
     after: str = ""
+    """The task or chord that it follows."""
     group: str = ""
+    """The group of which it, or its chain, is a member."""
     position: int = 0
+    """Its index in `group`."""
     on_error: bool = False
+    """Whether it follows `after` as an error link."""
     ordinary: Sequence[str] = ()
+    """The ids of later tasks that will never be stored, because they are ordinary Celery tasks."""
     publishes: Sequence[str] = ()
+    """For a call of `outbox.publish`, the id and name of the ordinary task that it sends to the broker."""
     later: Sequence[str] = ()
+    """The ids of later tasks of its canvas, which are not stored yet."""
 
     def fields(self) -> dict[str, Any]:
         """Return the stored fields. Only `related` is indexed."""

@@ -1,4 +1,7 @@
-"""Run failed tasks again: reopen the chords that wait for them, and find the failed tasks of a step's call."""
+"""Run failed tasks of a workflow again, and make the chords that they report to wait for them again.
+
+A `step.call` is stored as a chord whose members are the called tasks, so retrying a failed call reruns that chord.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ if TYPE_CHECKING:
 
 
 class Rerun:
-    """Collects, for one transaction, the chords that must wait again. `finish` writes them."""
+    """One retry of a workflow's tasks, within one transaction.
+
+    `reopen` and `restart` collect the chords that must wait again, and `finish` writes them.
+    """
 
     def __init__(self, store: EngineTenant, entropy: Entropy, transaction: Transaction) -> None:
         self._store = store
@@ -41,7 +47,7 @@ class Rerun:
         """Whether `restart` has found a task that has not succeeded."""
 
     def reopen(self, members: Iterable[ChordMember], queue: str) -> None:
-        """Make chords wait for these members, and the chords around them for their bodies."""
+        """Make chords wait for these members again, and make their enclosing chords wait for their bodies."""
         for chord_id, task_id in members:
             head = self._head(chord_id)
             if head is None or head.succeeded or task_id in self._waiting[chord_id]:
@@ -51,7 +57,7 @@ class Rerun:
             self.reopen(head.outer, queue)
 
     def restart(self, chord_id: str, task_ids: Iterable[str], queue: str, cause: TransitionValues) -> None:
-        """Make a call's chord end once more, after those of its tasks that did not succeed have run again.
+        """Rerun the unsuccessful tasks of a `step.call`, and make its chord end again after them.
 
         Only an operator's retry includes the tasks that were revoked or cancelled.
         """
@@ -90,7 +96,10 @@ class Rerun:
                 self.restart(call.chord_id, call.children, queue, cause)
 
     def _reports_to(self, members: Iterable[ChordMember], chord_id: str) -> bool:
-        """A task that only has the id of one of the call's tasks does not."""
+        """Return whether one of a task's `members` belongs to the chord, directly or through nested chords.
+
+        This excludes an unrelated task that merely has the id of one of the call's tasks.
+        """
         for member in members:
             head = self._head(member.chord_id)
             if member.chord_id == chord_id or (head is not None and self._reports_to(head.outer, chord_id)):
@@ -98,7 +107,7 @@ class Rerun:
         return False
 
     def finish(self) -> list[NewTask]:
-        """Reopen the chords, and return the calls that were stored for that."""
+        """Store the calls that reopen the collected chords, and return them."""
         calls = []
         for chord_id, queue in self._queues.items():
             write = ChordReopened(chord_id, self._entropy.token(), tuple(sorted(self._waiting[chord_id])))

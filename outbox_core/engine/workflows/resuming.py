@@ -1,4 +1,8 @@
-"""End a `step.call` of one task together with that task's outcome, instead of through its chord's check and end."""
+"""Resume the caller of a `step.call` in the same write that stores the called task's outcome.
+
+A `step.call` is stored as a chord, whose check and end normally give the result to the caller. If `checkout` calls only
+`charge`, and `charge` succeeds in its first run, its worker writes the result into the step of `checkout` directly.
+"""
 
 from __future__ import annotations
 
@@ -20,17 +24,19 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SuspendedTask:
-    """A pending task with steps. Only the store reads its `document`, to detect any change since this read."""
+    """A pending task that has steps, as it was read in order to resume it."""
 
     effect: Effect
     workflow: Workflow
     waits_for: str
+    """The step in which it waits; see `wait_target`."""
     document: Mapping[str, Any]
+    """The whole document. Only the store uses it, to detect any change since the read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resumption:
-    """A caller, and its step with the value of the call."""
+    """A suspended caller, and the step to store at `position`, which has the result of its call."""
 
     caller: SuspendedTask
     position: int
@@ -59,9 +65,9 @@ class Resumption:
 
 
 def resuming_call(effect: Effect, follow_ons: Sequence[NewTask]) -> NewTask | None:
-    """Return the follow-on call whose part can resume a caller, if there is one.
+    """Return the follow-on call that carries the task's result to a waiting caller, if it can resume it directly.
 
-    Only a task's first run knows that its chord has no other member, and has not been reopened.
+    Only in a task's first run is it certain that its chord has no other member, and has not been reopened.
     """
     if effect.call is None or effect.claims > 1 or effect.call.workflow or effect.first_created_at:
         return None
@@ -73,7 +79,10 @@ def resuming_call(effect: Effect, follow_ons: Sequence[NewTask]) -> NewTask | No
 
 
 def resumption_of(caller: SuspendedTask | None, part: Part, now: datetime) -> Resumption | None:
-    """Return how a part resumes its caller, or None unless that simply waits for it and has room for its value."""
+    """Return the resumption that gives a called task's result to its caller.
+
+    Returns None unless the caller is waiting for exactly this task, and the result fits within MAX_STEP_BYTES.
+    """
     steps = caller.workflow.steps if caller else {}
     position = next((at for at, step in steps.items() if step.chord_id == part.chord_id), None)
     if caller is None or position is None:

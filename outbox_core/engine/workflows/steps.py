@@ -1,7 +1,10 @@
-"""The steps of a durable task, and the signals that it has received.
+"""The model of a durable task's steps, and of the signals that it has received.
 
-Both are stored in the task's effect. So one fenced write records a step, a claim reads all of them, they last as long
-as the task, and no signal can arrive unnoticed between a wait and the suspension.
+A step is a part of a task whose result is stored, so that a later run does not repeat it. A signal is a named value
+that is sent to a stored task, and is unrelated to Celery's signals.
+
+Both are stored in the task's own document. One fenced write therefore records a step, a claim reads all of them, and
+they last as long as the task. Nor can a signal arrive unnoticed between the start of a wait and the task's suspension.
 """
 
 from __future__ import annotations
@@ -21,11 +24,11 @@ if TYPE_CHECKING:
 MAX_STEPS = 2_000
 MAX_STEP_BYTES = 4 * 1024 * 1024
 DELIVER = "outbox.signal"
-"""The task that passes on a signal that was sent in a transaction."""
+"""The built-in task that delivers a signal after the transaction that sent it has committed."""
 
 MAX_SIGNALS = 1_000
 MAX_SIGNAL_BYTES = 2 * 1024 * 1024
-"""The limits of one task. With its call and its result, they fit in a document of 16 MiB."""
+"""With the limits on steps, this keeps a task's signals, steps, call and result within a document of 16 MiB."""
 
 _MAX_NAME_CHARS = 200
 
@@ -56,27 +59,27 @@ class StoredStep:
     began: datetime | None = None
     """When it began."""
     number: int = 1
-    """Counts the uses of its name in a run, from 1."""
+    """Which use of its name in a run it is, counting from 1."""
     value: str = ""
     """The encoded value with which it ended."""
     signal: int | None = None
-    """The position of the signal that it took."""
+    """The position of the signal that ended its wait."""
     error: str = ""
     """The encoded exception with which it ended."""
     caught: bool = False
     """Whether the task has caught the error, which is then kept for later runs."""
     succeeded: bool = False
-    """Whether the function succeeded and only its result was refused. That error is kept for later runs too."""
+    """Whether the function succeeded, but its result could not be stored. The error is then kept for later runs."""
     until: datetime | None = None
     """When a sleep or a wait ends."""
     call_id: str = ""
-    """Identifies a call to its chord's end, until the call has a value."""
+    """The id by which the end of a call's chord recognizes the step, until the call has a value."""
     chord_id: str = ""
-    """The chord of a call's tasks. It stays after the call, so that operators see those tasks under its name."""
+    """The chord of a call's tasks. It is kept after the call, so that operators see the tasks under the step's name."""
     ended_claim: str = ""
-    """The claim of the run that the call's failure ended, if no step followed it."""
+    """The claim id of the run that ended because the call failed, if no step followed the call."""
     replay: str = ""
-    """For a step that is set aside, the task's `Workflow.replay` at that time."""
+    """For a step in `Workflow.set_aside`, the value of `Workflow.replay` when the step was put there."""
     children: tuple[str, ...] = ()
     """The ids of a call's tasks, until the call has a value."""
     digests: tuple[str, ...] = ()
@@ -86,11 +89,11 @@ class StoredStep:
     in_handler: bool = False
     """Whether it began while the task was handling an exception."""
     handled_by: str = ""
-    """For a step that is set aside, the label of a step that the task has run because of its failure."""
+    """For a step in `Workflow.set_aside`, the label of a step that the task has run because of its failure."""
 
     @property
     def key(self) -> StepKey:
-        """What identifies it in its task."""
+        """The name and number, which identify the step in its task."""
         return self.name, self.number
 
     @property
@@ -105,7 +108,7 @@ class StoredStep:
 
     @property
     def is_progress(self) -> bool:
-        """Whether storing it renews the task's retries. A failure does not, because a retry may store it again."""
+        """Whether storing it restarts the count of retries. A failure does not, because a retry may store it again."""
         return bool(self.value) or self.signal is not None or self.kind is StepKind.SLEEP
 
     @property
@@ -114,13 +117,13 @@ class StoredStep:
         return len(self.value) + len(self.error) + sum(map(len, self.children))
 
     def with_call_value(self, value: str) -> StoredStep:
-        """Return a call as it is once its tasks have given it a value."""
+        """Return the step of a call with its result, and without the fields that it needed only while it waited."""
         return replace(self, value=value, call_id="", children=(), digests=())
 
 
 @dataclass(frozen=True)
 class Signal:
-    """A signal. `value` is JSON."""
+    """A named value that was sent to a task. `value` is JSON."""
 
     signal_id: str
     name: str
@@ -129,25 +132,31 @@ class Signal:
 
 @dataclass(frozen=True)
 class Workflow:
-    """A task's steps and signals, by position. `received` counts its signals and the results of its calls.
-
-    `set_aside` are failed steps that a later run does not simply repeat: calls, functions that have succeeded,
-    and those whose failure another step has handled. `error_step` is the label of the step that raised the last error.
-    `retries_base` is the number of retries at the last finished step. `replacement` differs for each task that has
-    taken over the id, and `replay` for each retry by an operator.
-    """
+    """The stored progress of a task that uses steps or signals."""
 
     steps: dict[int, StoredStep] = field(default_factory=dict)
+    """The steps, by position."""
     signals: dict[int, Signal] = field(default_factory=dict)
+    """The signals, by position."""
     received: int = 0
+    """How many signals and results of calls the task has received. Writes compare it to detect a new arrival."""
     set_aside: tuple[StoredStep, ...] = ()
+    """The failed steps that a later run does not simply repeat.
+
+    They are calls, steps whose function has succeeded, and steps whose failure another step has handled.
+    """
     retries_base: int = 0
+    """The task's number of retries when its last step finished."""
     replacement: str = ""
+    """A token that changes each time a replacement takes over the task's id."""
     replay: str = ""
+    """A token that changes with each retry by an operator."""
     error_step: str = ""
+    """The label of the step that raised the last error."""
     open_wait: OpenWait | None = None
     patches: dict[str, Patch] = field(default_factory=dict)
     unreached: tuple[int, ...] = ()
+    """The positions of the finished steps that the last complete run did not reach."""
 
     def still_set_aside(self) -> list[StoredStep]:
         """Return the steps that were set aside, and have not been stored again."""
@@ -155,39 +164,42 @@ class Workflow:
         return [step for step in self.set_aside if step.key not in stored]
 
     def unread_signals(self) -> list[Signal]:
-        """Return the signals that no wait has taken, oldest first."""
+        """Return the signals that no wait has consumed, oldest first."""
         taken = {step.signal for step in self.steps.values()}
         return [signal for position, signal in sorted(self.signals.items()) if position not in taken]
 
 
 @dataclass(frozen=True, slots=True)
 class Recipient:
-    """A task as the sender of a signal sees it. It is `open` unless it has ended, and nothing will take over its id.
-
-    `signals` and `size` measure the signals that it holds, and `has_signal` is whether it has had the one in question.
-    `signal_name` is the name under which it has had that one, if that is still known.
-    """
+    """What the sender of a signal reads about the receiving task."""
 
     tenant_id: str
     task_id: str
     state: str
     queue: str
     open: bool
+    """Whether it accepts signals: it is not done, or a replacement will take over its id."""
     received: int
+    """Its `Workflow.received`."""
     signals: int
+    """The number of its stored signals."""
     size: int
+    """The total bytes of their values."""
     has_signal: bool
+    """Whether it has already received a signal with the sender's signal id."""
     signal_name: str = ""
+    """The name of the signal with the sender's id, if it is still known."""
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """A task as the end of its call sees it. `claim_id` is that of its latest run."""
+    """A task that has made a `step.call`, as it is read in order to give it the call's result."""
 
     task_id: str
     state: str
     queue: str
     claim_id: str | None
+    """The claim id of its latest run."""
     members: object
     revoked: bool
     workflow: Workflow
@@ -195,15 +207,15 @@ class Caller:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """What a suspended task waits for, and until when. It resumes at once if it has `received` more than it had.
-
-    Without a `target`, it has only left its worker. If it `is_held`, its run has left its path, and is tried again.
-    """
+    """What a suspended task waits for, and until when."""
 
     target: str
+    """The step that waits; see `wait_target`. It is "" if the run has only ended so that a new claim continues it."""
     until: datetime
     received: int
+    """The `Workflow.received` that the run has seen. If the stored count is higher, the task resumes at once."""
     is_held: bool = False
+    """Whether the run was stopped because it deviated from its path, and will be tried again; see `paths.py`."""
     new_step: tuple[int, StoredStep] | None = None
     """The position and the step that waits, if that is stored together with the suspension."""
 
@@ -233,7 +245,7 @@ def require_name(name: object, what: str) -> str:
 
 
 def require_room(step: StoredStep, used: int) -> None:
-    """Raise InvalidInputError unless a step fits beside others of this total size."""
+    """Raise InvalidInputError if a step and the task's other steps, of total size `used`, exceed MAX_STEP_BYTES."""
     if used + step.size > MAX_STEP_BYTES:
         raise InvalidInputError(
             f"step {step.label!r}: the results of a task's steps are limited to {MAX_STEP_BYTES} bytes; return ids"
@@ -241,5 +253,5 @@ def require_room(step: StoredStep, used: int) -> None:
 
 
 def plain_message(*args: object, headers: Mapping[str, object] | None = None) -> str:
-    """Return the message for one of the outbox's own tasks. It is JSON, because operators' tools also store these."""
+    """Return the message for a call of a built-in task. It is JSON, because operators' tools also store these calls."""
     return json.dumps({**(headers or {}), "args": args, "kwargs": {}}, default=str)

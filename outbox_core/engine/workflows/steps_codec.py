@@ -1,4 +1,4 @@
-"""The stored form of a task's steps and signals: objects in its effect, whose keys are positions."""
+"""The stored form of a task's steps and signals, which are objects in its document, keyed by position."""
 
 from __future__ import annotations
 
@@ -30,14 +30,17 @@ WORKFLOW_FIELDS = (
     "unreached",
 )  # fmt: skip
 CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "done_at": None}
-"""A filter for the tasks whose ids the last task of a canvas will take over."""
+"""A filter for the replaced tasks that wait for the last task of a canvas to take over their ids."""
 
 WOKEN = "woken"
-"""The field that a delivery changes if it makes the task due. Workers watch it, and read the queue from its value."""
+"""The field that changes when a signal or a call's result makes a task due.
+
+Workers watch it in their change streams, and read the task's queue from its value.
+"""
 
 
 def woken_value(count: int, queue: str) -> str:
-    """Return a value of WOKEN. `count` tells it from the task's earlier ones."""
+    """Return a value of WOKEN. `count` makes it differ from the task's earlier values, so that the change is seen."""
     return f"{count}|{queue}"
 
 
@@ -63,7 +66,8 @@ def step_update(
 ) -> dict[str, Any]:
     """Return the update that records a step.
 
-    It is not a pipeline, which would cost more with each earlier step. A step is progress, so crashes are counted anew.
+    It is not a pipeline, which would cost more with each earlier step. It resets `attempts`, because a task that has
+    stored a step has made progress since its earlier crashes.
     """
     fields: dict[str, Any] = {f"steps.{position}": _step_document(step), "attempts": 0}
     if path is not None:
@@ -98,7 +102,10 @@ def wait_fields(wait: Wait) -> dict[str, Any]:
 def delivery_update(
     queue: str, received: int, position: int, item: StoredStep | Signal, *, announces: bool = True
 ) -> list[dict[str, Any]]:
-    """Return the update that stores a signal or an ended call, and makes the task due if it waits for that."""
+    """Return the update that stores a signal or the result of a call, and makes the task due if it waits for `item`.
+
+    With `announces`, the update then also sets WOKEN, so that a worker learns of the task at once.
+    """
     entry: dict[str, Any]
     large: dict[str, Any] = {}
     if isinstance(item, Signal):
@@ -125,7 +132,10 @@ def delivery_update(
 
 
 def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[Signal]]:
-    """Return the fields that a replaced task passes on with its id, and the signals that it has taken."""
+    """Return the fields that a replacement inherits with a task's id, and the signals that the task has consumed.
+
+    The fields include the unread signals.
+    """
     fields: dict[str, Any] = {"replacement": stored_text(replaced, "claim_id")}
     if first_ids := replaced.get("first_replaced_by") or replaced.get("replaced_by"):
         fields["first_replaced_by"] = first_ids
@@ -139,13 +149,13 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
         return fields, []
     remaining = workflow.unread_signals()
     fields["signals"] = {str(position): dict(vars(signal)) for position, signal in enumerate(remaining)}
-    fields["received"] = workflow.received + 1  # A sender that read the old positions reads again.
+    fields["received"] = workflow.received + 1  # A sender that read the old positions must read again.
     unread = set(remaining)
     return fields, [signal for signal in workflow.signals.values() if signal not in unread]
 
 
 def signal_receipt_key(effect_id: str, signal_id: str) -> str:
-    """Return the key of the stored value which says that a task took a signal before it was replaced."""
+    """Return the key of the receipt which records that a task consumed a signal before it was replaced."""
     return f"outbox-signal-{effect_id}|{signal_id}"
 
 

@@ -1,4 +1,8 @@
-"""The writes of steps and signals."""
+"""Read and write a task's steps and signals on MongoDB.
+
+A step is fenced by the run's `claim_id`. A signal or a call's result comes from another process, which has no claim.
+Its write instead requires the task's `received` count to be unchanged since the process read it.
+"""
 
 from __future__ import annotations
 
@@ -149,7 +153,7 @@ class StepWrites(EffectCollections):
     def count_in_key(self, key: str) -> int:
         own = {"tenant_id": self._tenant, "ordering_key": key}
         find = partial(self._find, EFFECTS, fields=["_id"], latest=True)
-        # In the order in which an effect passes through them.
+        # Blocked effects are read first, so one that gets the key between the two reads is not missed.
         blocked = find({**own, "state": State.BLOCKED.value}, hint="ordered", limit=MAX_SIGNALS)
         holders = find({**own, "key_held": True}, hint="key_held", limit=1)
         return len({effect["_id"] for effect in (*blocked, *holders)})
@@ -157,7 +161,10 @@ class StepWrites(EffectCollections):
     def _continued(
         self, replaced: Mapping[str, Any], successor: Mapping[str, Any], transaction: Transaction | None
     ) -> dict[str, Any]:
-        """Return the document that takes over a replaced task's id, and remember the signals that the task took."""
+        """Return the document that takes over a replaced task's id.
+
+        It also stores a receipt for each signal that the task has consumed, so that a repeated signal is recognized.
+        """
         fields, taken = continuing_fields(replaced)
         names = {
             signal_receipt_key(replaced["_id"], signal.signal_id): StoredValue(signal.name, "") for signal in taken

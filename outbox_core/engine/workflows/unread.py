@@ -1,4 +1,4 @@
-"""Log the signals that tasks have ended without reading."""
+"""Log a warning for each task that has ended without reading all of its signals."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ _log = logging.getLogger("outbox.slice")
 
 
 def report_unread_signals(store: EngineTenant, task_ids: Sequence[str]) -> None:
-    """Log the signals that these tasks have accepted, and ended without reading."""
+    """Log the signals that these tasks of one tenant have received, but have ended without reading."""
     log_unread(store.effects, [task_key(store.tenant_id, task_id) for task_id in task_ids])
 
 
 def log_unread(effects: EffectWriter, effect_ids: Sequence[str]) -> None:
-    """The same for the tasks of several tenants."""
+    """Log the unread signals of ended tasks, which may belong to several tenants. A TransientError is ignored."""
     with suppress(TransientError):
         for task_id, names in effects.unread_signals(effect_ids).items():
             listed = ", ".join(map(repr, dict.fromkeys(names)))
