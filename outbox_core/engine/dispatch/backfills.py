@@ -1,4 +1,7 @@
-"""Serve the tenants with live work first while a stored queue has a backfill."""
+"""Serve the tenants with live work first while a stored queue has a backfill.
+
+A backfill is work for past events or repeated calls, and has the lowest priority. All other work is live.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class BackfillTurns:
-    """A rank orders only the effects of one claim, so a live effect would otherwise wait for every tenant's turn."""
+    """Changes the order of a queue's tenants during a backfill.
+
+    Priorities order only the effects of one claim, so a live effect would otherwise wait for every tenant's turn.
+    """
 
     def __init__(self, store: EngineStore, planner: Planner, default_queue: str) -> None:
         self._default_queue = default_queue
@@ -21,7 +27,7 @@ class BackfillTurns:
         self._planner = planner
 
     def choose(self, decision: NextClaim) -> Turn:
-        """Return the planned turn, or one of the tenants with live work instead. May raise TransientError."""
+        """Return the planned turn, or a turn of the tenants with live work instead. May raise TransientError."""
         turn = decision.turn
         queue = turn.queue
         if not self._planner.count_backfill_check(queue):

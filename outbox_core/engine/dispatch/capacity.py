@@ -1,9 +1,11 @@
 """Decide how many effects a worker claims.
 
-It claims for the processes that ordinary tasks leave free or, if no other worker can take its work, for at least half
-of its pool. While jobs are quick, it also claims those that should start within CLAIM_AHEAD, or within 0.4 of
-SLICE_TIME if it has a backlog and no limited work takes turns with that. It releases what has not started after
-SLICE_TIME. It claims nothing while it holds as many unwritten outcomes as it may.
+A worker claims for the processes that ordinary tasks (those from the broker) do not use. If no other worker can run its
+effects, it claims for at least half of its pool.
+
+While jobs are quick, it also claims ahead: it claims the effects that should start within CLAIM_AHEAD. With a backlog,
+that time grows to 0.4 of SLICE_TIME, unless work under a limit alternates with the backlog. The worker releases the
+jobs that have not started after SLICE_TIME. It claims nothing while it has the maximum of unwritten outcomes.
 """
 
 from __future__ import annotations
@@ -26,15 +28,19 @@ if TYPE_CHECKING:
     from outbox_core.engine.settle.held import HeldJobs
 
 _BACKLOG_SHARE = 0.4
+"""The share of SLICE_TIME for which a backlog is claimed ahead."""
 _BACKFILL_SHARE = 0.15
-"""Less of a backfill is claimed ahead, because a live event may have to wait for three claims."""
+"""The share for a backfill. It is smaller, because a new event may have to wait for three claims."""
 
 _STEADY_JOBS = 30
 """This many recent jobs show that the next ones will be quick too."""
 
 
 class Capacity:
-    """While other workers are free, the worker claims nothing that would wait behind its ordinary tasks."""
+    """Computes a worker's room, which is the number of further effects that it may claim now.
+
+    While other workers are free, the worker claims nothing that would wait behind its ordinary tasks.
+    """
 
     def __init__(self, clock: Clock, limits: Limits, held: HeldJobs, pool: Pool) -> None:
         self._clock = clock
@@ -48,21 +54,21 @@ class Capacity:
         self._job_s = POLL_S
         """The average duration of recent jobs."""
         self.backlog = False
-        """Whether the last claim left due effects."""
+        """Whether more effects were due after the last claim."""
         self._others_are_free = False
         self._permitted_at = -math.inf
         self._lead_s: dict[str, float] = {}
         """For each stored queue with permits, how long before a process is free its claim may begin."""
         self._held_when_caught_up = 0
-        """The unfinished jobs when nothing was last due. Their ends do not show that later jobs are quick."""
+        """How many jobs were unfinished when nothing was last due. Their ends say nothing about later jobs."""
         self._finished_since_caught_up = 0
         self.reserved = 0
-        """The room that drains and the settler have taken."""
+        """The room that other threads have reserved for effects that they store as claimed."""
         self.refill_at = 0
-        """Nothing is wanted while more jobs than this are unfinished."""
+        """The number of unfinished jobs above which nothing is claimed."""
 
     def note_finished(self, seconds: float) -> None:
-        """Note that a job has left its process after this long."""
+        """Note that a job has ended after running for `seconds`."""
         if self._finished.recent():
             self._job_s += timings.AVERAGE_WEIGHT * (seconds - self._job_s)
         else:
@@ -71,7 +77,11 @@ class Capacity:
         self._finished_since_caught_up += 1
 
     def note_caught_up(self, *, is_shared: bool) -> None:
-        """Note that nothing is due. If other workers could start the next jobs, those must first prove to be quick."""
+        """Note that nothing is due.
+
+        If other workers could start the next jobs (`is_shared`), this worker claims ahead again only after some new
+        jobs have proved quick, unless many have just finished.
+        """
         if is_shared and self._finished.recent() < _STEADY_JOBS:
             self._held_when_caught_up = self._held.unfinished
             self._finished_since_caught_up = 0
@@ -89,9 +99,9 @@ class Capacity:
         self._finished_since_caught_up += skipped
 
     def note_others(self, free_queues: Container[str], *, needed: bool) -> None:
-        """Note the queues that have another free worker, and whether due effects need this one nevertheless.
+        """Note the queues that have another free worker, and whether this worker is `needed` nevertheless.
 
-        If none do, the jobs of those queues that wait behind ordinary tasks are released.
+        If it is not needed and ordinary tasks use all its processes, release its waiting jobs of `free_queues`.
         """
         self._others_are_free = not needed
         if needed or self._pool.spare():
@@ -109,7 +119,10 @@ class Capacity:
         return self._pool.spare() if self._others_are_free else self._pool.share()
 
     def permits_wanted(self, queue: str) -> int:
-        """Return how many processes are free or, if a limit is not reached, should be by the end of a slow claim."""
+        """Return how many permits of a limit to ask for, which is one for each free process.
+
+        If claims are slow and the limit is not reached, a process also counts if it should be free after the claim.
+        """
         self.refill_at = self._processes()
         free = self._processes() - self._held.unfinished - self.reserved
         if lead_s := self._lead_s.get(queue):
@@ -132,9 +145,9 @@ class Capacity:
         return self.backlog and self._ahead(self._processes()) > 0 and not self._held.slowdown().is_total
 
     def _ahead(self, processes: int, share: float = _BACKLOG_SHARE) -> int:
-        """Return how many jobs will start within CLAIM_AHEAD or, under load, a `share` of SLICE_TIME.
+        """Return how many jobs should start within CLAIM_AHEAD or, with a backlog, within a `share` of SLICE_TIME.
 
-        It is none until jobs finish, so that an idle worker does not take slow ones that others could start.
+        The result is 0 until some jobs finish, so that an idle worker does not claim slow jobs that others could start.
         """
         limits = self._limits
         within_s = limits.claim_ahead.total_seconds()
@@ -146,7 +159,7 @@ class Capacity:
         return min(expected, 2 * finished, self.claim_size.limit(processes))
 
     def is_full(self, *, has_work: bool) -> bool:
-        """Return whether no process has been free for a while. That lasts until one has nothing to do."""
+        """Return whether no process has been free for FULL_AFTER_S. A full worker remains so until one has no work."""
         now = self._clock.monotonic()
         if self._pool.spare() > self._held.unfinished:
             self._busy_since = None

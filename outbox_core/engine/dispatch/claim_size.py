@@ -1,4 +1,4 @@
-"""Keep a backlog's claims short while other work arrives, because that work waits for each claim and its outcomes."""
+"""Keep a backlog's claims small while other work arrives, because new work waits for each claim and its outcomes."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ if TYPE_CHECKING:
 _SMALLEST = 8
 _GROWTH = 1.2
 _QUICKEST_RISE_S = 0.001
-"""Added with each claim, so that a network that has become slower is soon not taken for an overload."""
+"""Added to the quickest duration with each claim, so that a slower network soon stops counting as an overload."""
 
 
 class ClaimSize:
-    """The size is halved after a claim that MongoDB was slow to make. Distance alone does not count as slow."""
+    """The largest number of effects for one claim. It is halved after a slow claim, and grows after any other.
+
+    A claim is compared with the quickest recent one, so a long round trip to MongoDB does not by itself count as slow.
+    """
 
     def __init__(self, clock: Clock, largest: int) -> None:
         self._clock = clock
@@ -38,7 +41,7 @@ class ClaimSize:
         self._size = min(max(size, _SMALLEST), self._largest)
 
     def limit(self, processes: int) -> int:
-        """Return the most effects for one claim. It allows at least half of the processes to be filled."""
+        """Return the most effects for one claim. The result is enough to fill at least half of the processes."""
         if self._clock.monotonic() >= self._applies_until:
             return self._largest
         return min(max(int(self._size), processes // 2), self._largest)

@@ -1,7 +1,11 @@
-"""The thread that claims: it reads its messages, asks the planner for the next claim, and makes it.
+"""Claim due effects and submit them to the pool.
 
-An effect that was announced to this worker is claimed by id, in one command. If more is due than the worker can take,
-or it does not know the ids, it claims in order.
+In each step, the claimer reads the messages of the other threads, asks the planner for the next claim, and makes it. An
+effect whose id was announced to this worker is claimed by id, in one command. If more effects are due than the worker
+has room for, or it does not know their ids, it claims the first ones in the queue's order.
+
+A claim writes a new `claim_id` and a lease into each effect. If worker A dies after it has claimed `send_invoice`, the
+lease expires, worker B makes the call pending again (`engine/settle/recovery.py`), and any worker can claim it.
 """
 
 from __future__ import annotations
@@ -44,11 +48,7 @@ if TYPE_CHECKING:
 
 
 class Claimer:
-    """Other threads use every public member except `step` and `read_messages`.
-
-    The worker is crowded for a moment after another one took effects that it had chosen from a backlog, and then
-    samples its candidates instead of taking the oldest.
-    """
+    """The thread that makes claims. Other threads use every public member except `step` and `read_messages`."""
 
     def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
         self,
@@ -73,15 +73,17 @@ class Claimer:
         self._settler = settler
         self.planner = Planner(store, runtime, held, pool, peers, poller)
         self.gates: list[Gate] = []
+        """The checks with which features keep some work from starting in this worker."""
         self._unrunnable = UnrunnableTasks(store, finder, runtime)
         self._slowed = SlowedSearches(runtime.clock, self.planner)
         self._backfills = BackfillTurns(store, self.planner, runtime.default_queue)
         self._inbox: deque[Notice] = deque()
         self._claimed: deque[Claimed] = deque()
         self._planning = threading.Lock()
-        """Held for each step. Between the steps, another thread may ask the planner for room."""
+        """Locked during each step. Between the steps, another thread may ask the planner for room."""
         self._admitted = AdmittedClaims(runtime, self.planner, held, pool, peers, poller)
         self._crowded_until = 0.0
+        """Until this time, claims sample the due effects, because another worker has just won some of the oldest."""
         self.loop = Loop("claiming work", self.step, busy_wait_s=timings.RUNNING_CHECK_S)
 
     def post(self, *messages: Notice) -> None:
@@ -96,7 +98,11 @@ class Claimer:
             self.loop.wake()
 
     def claim_now(self, *messages: Notice) -> None:
-        """Like `post`, but make the first claim in this thread, unless one is in progress. Raises no OutboxError."""
+        """Queue messages, and make the first claim in the calling thread. Raises no OutboxError.
+
+        If a claim is in progress or other effects are already due, the claimer's thread makes the claim, as after
+        `post`.
+        """
         self._inbox.extend(messages)
         wait_s = 0.0
         if not self.planner.has_due and self._planning.acquire(blocking=False):
@@ -110,19 +116,20 @@ class Claimer:
             self.loop.wake()
 
     def post_claimed(self, claimed: Claimed) -> None:
-        """Return the room that `take_room` has given, with the effects that were stored as claimed."""
+        """Give back the room that `take_room` has reserved, and queue the effects that were stored as claimed."""
         self._claimed.append(claimed)
         self.loop.wake()
 
     def room(self) -> int:
-        """Return how many new effects the worker could claim at once. None would overtake a due one."""
+        """Return how many new effects the worker could claim at once. It is 0 if they would overtake a due effect."""
         return self._ask(self.planner.room)
 
     def take_room(self, wanted: int) -> int:
-        """Reserve up to this much of that room, and return how much."""
+        """Reserve room for up to `wanted` new effects, and return for how many. `post_claimed` gives it back."""
         return self._ask(partial(self.planner.reserve_room, wanted))
 
     def _ask(self, question: Callable[[], int]) -> int:
+        """Ask the planner about room. Return 0 if effects are due, a claim is in progress or a crash is unwritten."""
         if self.planner.has_due or not self._planning.acquire(timeout=timings.ROOM_WAIT_S):
             return 0
         try:
@@ -145,7 +152,10 @@ class Claimer:
             self._accept(claim, dict.fromkeys(known, frozenset()), known)
 
     def finish(self, patience_s: float) -> None:
-        """After the loop has stopped, wait for a claim in another thread, and hold what was last stored as claimed."""
+        """Wait for a claim in another thread, and accept the last effects that were stored as claimed.
+
+        Call it after the loop has stopped, so that the shutdown can release every claimed effect.
+        """
         if self._planning.acquire(timeout=patience_s):
             try:
                 self.read_messages()
@@ -178,6 +188,7 @@ class Claimer:
         return wait_s
 
     def _claim(self, decision: NextClaim) -> None:
+        """Make a planned claim for the tenants that are not paused: with permits, by id, or in the queue's order."""
         _planned, wanted, admission, starts_first = decision
         turn = self._backfills.choose(decision)
         wanted = self._unrunnable.claim_size(turn.queue, wanted)
@@ -261,11 +272,11 @@ class Claimer:
         *,
         starts_first: bool = False,
     ) -> None:
-        """Hold a claim's effects and submit them to the pool. See `accept_claim` for `pauses` and `known`."""
+        """Turn a claim's effects into jobs and submit them to the pool. See `accept_claim` for `pauses` and `known`."""
         if not claim.effects:
             return
         tenant_ids = list(dict.fromkeys(effect.tenant_id for effect in claim.effects))
-        with suppress(OutboxError):  # `accept_claim` then reads them, or releases the effects.
+        with suppress(OutboxError):  # `accept_claim` then reads the pauses, or releases the effects.
             pauses = pauses or self._poller.pauses(tenant_ids)
         group = self._store.group(tenant_ids)
         jobs = accept_claim(
@@ -290,7 +301,7 @@ class Claimer:
         self._unrunnable.return_if_known(claim)
 
     def _submit(self, jobs: Sequence[Job], *, starts_first: bool) -> None:
-        """Live jobs pass those that were claimed ahead, if all of those belong to a backfill."""
+        """Submit jobs to the pool. If only a backfill's jobs are waiting there, other jobs go before them."""
         earlier_ranks = {job.effect.rank for job in set(self._held.waiting()).difference(jobs)}
         passes_backfill = earlier_ranks == {BACKFILL_RANK}
         live = [job for job in jobs if job.effect.rank != BACKFILL_RANK]

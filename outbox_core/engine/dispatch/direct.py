@@ -1,4 +1,8 @@
-"""Insert the effects of a drain, and follow-on tasks, already claimed for the free processes of their own worker."""
+"""Insert new effects as already claimed, if the worker that creates them has free processes.
+
+This applies to follow-on tasks, which are stored with an outcome (such as the next task of a chain), and to the effects
+of a drain.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +29,13 @@ if TYPE_CHECKING:
 
 @dataclass
 class DirectInsert:
-    """An insert in which some effects are stored as claimed. The block that inserts them fills in the last fields."""
+    """An insert in which some effects are stored as claimed. The caller fills in the fields from `effects` on."""
 
     holder: Holder
-    """The claim and lease to store in those effects."""
+    """The claim id, worker and lease to store in each claimed effect."""
     claim: Claim
     room: int
-    """How many effects may have the holder."""
+    """How many effects may be stored with the holder."""
     effects: Sequence[Effect] = ()
     """The effects that were sent with the holder."""
     new_ids: frozenset[str] = frozenset()
@@ -66,7 +70,10 @@ class DirectClaims:
 
     @contextmanager
     def starting(self, tasks: Sequence[Startable]) -> Iterator[Start]:
-        """Give some of these tasks a holder. Those that the block has stored as claimed start after it."""
+        """Choose the follow-on tasks that the block may store as claimed, and start the stored ones after it.
+
+        None is chosen if the tasks differ in queue or priority, because only an ordinary claim puts them in order.
+        """
         may_start = self._poller.knows_no_paused_tenant()
         startable = [task for task in tasks if may_start and self.can_start(task)]
         if len({(task.work.queue, task.rank) for task in startable}) != 1:  # Claims keep their order.
@@ -87,12 +94,16 @@ class DirectClaims:
         return is_served and not (self._runtime.limits.tenant_slots or self.is_slowed(work))
 
     def is_slowed(self, work: WorkKind) -> bool:
-        """Return whether this work waits until the worker has stored more of its outcomes."""
+        """Return whether claims of the work are delayed, because too many of its outcomes are unwritten."""
         return work in self._held.slowdown().kinds
 
     @contextmanager
     def claiming(self, wanted: int, started_at: float, now: datetime) -> Iterator[DirectInsert]:
-        """Take room, and afterwards start the new effects. A failed or repeated insert may have stored the others."""
+        """Reserve room for up to `wanted` effects that the block inserts as claimed, and start them after it.
+
+        Only the effects in `new_ids` start. The others are released, because a failed or repeated insert may have
+        stored them too. The lease counts from `now`, which is `started_at` on the monotonic clock.
+        """
         runtime = self._runtime
         lease = runtime.limits.effect_lease
         holder = Holder(runtime.entropy.token(), runtime.worker, now + lease)

@@ -1,8 +1,9 @@
-"""The dispatcher: one per worker, in its main process.
+"""Connect the threads that claim, renew and settle effects in a worker's main process.
 
-announcement or poll -> claim for the free processes -> one request per effect -> outcomes, written in groups
+A change stream or a poll reports due effects. The claimer claims them for the free processes, and the pool runs each as
+one request. The settler then writes their outcomes in groups.
 
-Its threads make every MongoDB call, so the worker's event loop never waits for one, and a busy pool process cannot
+These threads make every MongoDB call, so the worker's event loop never waits for one, and a busy pool process cannot
 delay the renewal of its own lease.
 """
 
@@ -49,7 +50,7 @@ _log = logging.getLogger("outbox.dispatcher")
 
 
 class Dispatcher:
-    """Claims effects for a pool, renews their leases and stores their outcomes."""
+    """Claims effects for a pool, renews their leases and stores their outcomes. Each worker has one."""
 
     def __init__(
         self,
@@ -119,19 +120,22 @@ class Dispatcher:
         ]
 
     def note_busy(self) -> None:
-        """Resume the checks that an idle worker leaves out. Never blocks."""
+        """Resume the checks that an idle worker skips. Never blocks."""
         for loop in (self.leases.renewer, self.oversight.loop, self.claimer.loop):
             loop.wake_if_resting()
 
     def note_due(self, effect: DueEffect) -> None:
-        """Take this worker's own hint. Any worker may get a delayed effect, as it may get a retry in Celery."""
+        """Receive a hint from this worker that an effect is due, or soon will be.
+
+        This worker claims a due effect itself. Any worker may get a delayed one, as it may get a retry in Celery.
+        """
         if effect.delay_s > 0:
             self.listener.distributor.expect(effect.queue, effect.tenant_id, effect.delay_s)
         else:
             self.claimer.post(effect)
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
-        """Take the result of a running job, and return how it will be settled. Never blocks."""
+        """Queue the result of a running job to be stored, and return how it will be settled. Never blocks."""
         returning_id = "" if isinstance(result.outcome, Delivered) else job.effect.effect_id
         settlement = self.settler.finish(job, result)
         duration_s = self._runtime.clock.monotonic() - job.started_at

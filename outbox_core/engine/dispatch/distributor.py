@@ -1,4 +1,8 @@
-"""Divide the effects that are announced to a listener among the workers of their queue."""
+"""Divide new effects among the workers of their queue.
+
+Only one worker, the listener, reads a queue's change stream. If listener A hears of five calls and has room for two, it
+claims two, and sends the ids of the other three to worker B in a wake-up (a message through the broker).
+"""
 
 from __future__ import annotations
 
@@ -30,9 +34,9 @@ _UNDIVIDED = 8
 
 
 class Distributor:
-    """The listener keeps the effects for which it has room. The free workers get the rest in turn. Thread-safe.
+    """Gives the listener the effects for which it has room, and the free workers the rest in turn. Thread-safe.
 
-    The effects that arrive together stay together, so claims do not become smaller as workers are added.
+    Effects that arrive together go to one worker where possible, so claims do not become smaller as workers are added.
     """
 
     def __init__(
@@ -77,7 +81,7 @@ class Distributor:
         self._take(own)  # Last, because it waits for a claim.
 
     def expect(self, queue: str, tenant_id: str, delay_s: float, cause: Hashable = None) -> None:
-        """Note an effect that comes due soon. A poll reports a later one in time."""
+        """Set a timer for an effect that is due within HORIZON_S. A poll reports a later one in time."""
         if delay_s <= timings.HORIZON_S:
             with self._lock:
                 self._timers.add(queue, tenant_id, delay_s, cause)
@@ -91,7 +95,10 @@ class Distributor:
         return wait_s
 
     def _divide(self, queue: str, inserts: list[Inserted], kept: int) -> list[Inserted]:
-        """Pass on a queue's effects, and return those for this worker, which has already `kept` some of others."""
+        """Send a queue's effects to other workers, and return the ones that this worker claims itself.
+
+        `kept` is the number of effects of other queues that already count against this worker's room.
+        """
         self._arrivals.note(len(inserts))
         others = self._wakeups.reachable(self._peers.queue_topic(queue))
         if not others:
@@ -104,7 +111,7 @@ class Distributor:
         return self._pass_on(inserts, sorted(recipients, key=lambda _: self._runtime.entropy.jitter()))
 
     def _pass_on(self, inserts: list[Inserted], recipients: Sequence[Peer]) -> list[Inserted]:
-        """Divide effects among the first workers, and return the part of this one."""
+        """Send equal parts of the effects to the first recipients, and return this worker's part if it is one."""
         equal_part = math.ceil(len(inserts) / len(recipients))
         own = []
         for peer in recipients:
@@ -125,7 +132,7 @@ class Distributor:
         return not name or bool(self._runtime.handler(name))
 
     def _recipients(self, others: Sequence[Peer]) -> list[Peer]:
-        """Return the workers in the order of their turns. Under a light load, most of a large number stay idle."""
+        """Return the workers in the order of their turns. Under a light load only a few are used, so the rest idle."""
         needed = max(MAX_RECIPIENTS + self._held.unfinished, self._arrivals.recent())
         free = [peer for peer in others if not peer.full][:needed]
         return sorted(free or [self._peers.own, *others], key=lambda peer: self._last_turns.get(peer.worker_id, 0))

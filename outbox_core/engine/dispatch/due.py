@@ -1,4 +1,8 @@
-"""What a worker knows about the effects that are due, or will be before its next poll."""
+"""Keep track of the effects that are due, or will be before the worker's next poll.
+
+A turn is the chance of some tenants of one stored queue to be claimed for. Queues take turns, and so do the tenants of
+each queue, so that no backlog keeps other work waiting.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ class Turn:
 
 @dataclass(slots=True)
 class _TenantWork:
-    """Why a tenant waits for a turn."""
+    """The reasons for which a tenant waits for a turn."""
 
     has_backlog: bool = False
     """Whether it may have due effects whose ids are unknown."""
@@ -51,7 +55,7 @@ class _TenantWork:
 
 
 class _Rounds:
-    """One queue's tenants. Each is served once before any is served again."""
+    """The waiting tenants of one stored queue. Each is served once before any is served again."""
 
     def __init__(self) -> None:
         self.this_round: dict[str, _TenantWork] = {}
@@ -63,7 +67,10 @@ class _Rounds:
 
 
 class DueWork:
-    """A wrong entry costs one empty claim, and a missing one waits for the next poll."""
+    """The stored queues and tenants that probably have due effects, in the order of their turns.
+
+    It need not be exact. A wrong entry costs one empty claim, and the next poll adds a missing one.
+    """
 
     def __init__(self) -> None:
         self._queues: dict[str, _Rounds] = {}
@@ -75,7 +82,7 @@ class DueWork:
         return queue in self._queues
 
     def add(self, queue: str, tenant_ids: Iterable[str], *, this_round: bool = False) -> None:
-        """Add tenants to the end of a stored queue's next round or, if a claim passed them over, to this one."""
+        """Add tenants with a backlog to a stored queue's next round, or to `this_round` if a claim has skipped them."""
         for tenant_id in tenant_ids:
             rounds = self._rounds(queue)
             if this_round or tenant_id in rounds.this_round:
@@ -85,7 +92,7 @@ class DueWork:
                 rounds.next_round[tenant_id] = _TenantWork(has_backlog=True)
 
     def add_again(self, queue: str, tenant_ids: Sequence[str], claim: Claim | None) -> None:
-        """Add tenants that may have more. Those that the claim has not served come first."""
+        """Add tenants that may have more due effects after a claim. The ones that it has not served come first."""
         served = {effect.tenant_id for effect in claim.effects} if claim else set()
         self.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id not in served], this_round=True)
         self.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id in served])
@@ -96,7 +103,7 @@ class DueWork:
         return [*rounds.this_round, *rounds.next_round]
 
     def add_effect(self, effect: DueEffect) -> None:
-        """Add a new effect. Its id is of no use if the tenant has a backlog, which it must not overtake."""
+        """Add a new effect. Its id is discarded if the tenant has a backlog, which the effect must not overtake."""
         work = self._add_tenant(effect.queue, effect.tenant_id)
         work.has_only_freed_permit = False
         if not work.has_backlog:
@@ -142,7 +149,7 @@ class DueWork:
         return self.take_tenants(queue, list(islice(rounds.this_round, group_size)))
 
     def take_tenants(self, queue: str, tenant_ids: list[str]) -> Turn:
-        """Remove and return a turn of tenants that wait for one."""
+        """Remove the given tenants, which must be waiting, and return them as a turn."""
         rounds = self._queues.pop(queue)
         has_backlog = False
         has_freed_permit = False
@@ -166,7 +173,7 @@ class _Timer(NamedTuple):
 
 
 class Timers:
-    """The stored queues and tenants whose effects come due soon."""
+    """Timers for the stored queues and tenants whose effects come due soon."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

@@ -1,4 +1,9 @@
-"""Tell a worker's claimer about due effects, from announcements, wake-ups and its polls."""
+"""Tell a worker's claimer about due effects.
+
+The worker learns of them from its polls, from announcements (the inserts that its change stream reports), and from
+wake-ups (messages from other workers). Polls alone find every effect, and the other two only make it start sooner. For
+the path of a poll, read `QueueListener._note_waiting`.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,11 @@ if TYPE_CHECKING:
 
 
 class InsertHints:
-    """The hints of a drain or a relay. It passes new effects to `on_stored`, because change streams announce them."""
+    """The hints (notices of new work) for code that inserts effects inside a worker, such as a relay.
+
+    It reports new effects to `on_stored` instead of sending a hint, because change streams announce them. Every other
+    method is that of the wrapped `hints`.
+    """
 
     def __init__(self, hints: Hints, on_stored: Callable[[str, str, float], None]) -> None:
         self._hints = hints
@@ -44,18 +53,18 @@ class InsertHints:
         return getattr(self._hints, name)
 
     def due(self, effect: DueEffect) -> None:
-        """Announce one effect. No stream announces that it has taken its ordering key."""
+        """Report one effect. If it has just got its ordering key, send a real hint, because no stream reports that."""
         if effect.took_key and (send := getattr(self._hints, "due", None)):
             send(effect)
         else:
             self._on_stored(effect.queue, effect.tenant_id, effect.delay_s)
 
     def slice(self, tenant_id: str, token: str | None) -> bool:
-        """Announce effects in the default queue."""
+        """Report effects in the default queue."""
         return self.tasks(tenant_id, "", token, 0.0)
 
     def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:  # noqa: ARG002 - the names in Hints
-        """Announce effects that are due in a stored queue after a delay."""
+        """Report effects that are due in a stored queue after a delay."""
         self._on_stored(queue, tenant_id, seconds)
         return True
 
@@ -68,7 +77,12 @@ class _Selection(NamedTuple):
 
 
 class QueueListener:
-    """Leaves an effect that has only just become due to the worker that its queue's listener has chosen."""
+    """Turns announcements, wake-ups and the results of polls into messages for the claimer.
+
+    Every worker has one, but only a queue's listener (see `peers.py`) reads the queue's change stream. If listener A
+    has sent a new call to worker B, worker C ignores the call in its polls until it has been due for
+    `Poller.patience_s`.
+    """
 
     def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
         self,
@@ -138,12 +152,16 @@ class QueueListener:
         self.distributor.distribute(effects)
 
     def _is_for_another_service(self, inserted: Inserted) -> bool:
-        """Every service hears of the work that names no queue. If this guess is wrong, a poll finds the work."""
+        """Return whether an effect without a queue's name is probably for the workers of another application.
+
+        The listeners of all applications hear of every effect without one. If the guess is wrong, a poll finds it.
+        """
         if broker_queue(inserted.queue) or self.distributor.is_known(inserted):
             return False
         return len(self._peers.others(self._peers.queue_topic(""))) < len(self._peers.other_ids)
 
     def _owns(self, inserted: Inserted) -> bool:
+        """Return whether this worker handles an insert, which several listeners may have heard of."""
         is_event = inserted.staged is not None and not inserted.staged.unique_key
         return is_event or self._peers.owns(self._peers.queue_topic(inserted.queue), inserted.effect_id)
 
@@ -152,6 +170,7 @@ class QueueListener:
         return self._peers.listens(topic) and self._peers.owns(topic, f"{waiting.tenant_id}{waiting.not_before}")
 
     def _note_missed(self) -> None:
+        """Poll, and ask other workers to poll, because the stream may have missed some inserts."""
         self._poller.poll_now()
         for queue in self._listened_queues():
             self._wakeups.ask_some_to_poll(self._peers.queue_topic(queue))
@@ -192,6 +211,7 @@ class QueueListener:
             self._claimer.post(DueEffect(tenant_id, queue, delay_s))
 
     def _note_waiting(self, waiting: Sequence[Waiting], thorough: bool) -> None:  # noqa: FBT001 - a callback
+        """Report the due effects that a poll has found to the claimer, and set timers for the ones due soon."""
         due: dict[str, list[str]] = defaultdict(list)
         for one in sorted(waiting, key=lambda one: one.delay_s):
             watched = self._is_watched(one.queue)
@@ -204,7 +224,7 @@ class QueueListener:
             self._claimer.post(Found(queue, tenant_ids))
 
     def note_polled(self, polled: Polled) -> None:
-        """Decide whether work can be left to other workers. It cannot if they do not take it."""
+        """Tell the claimer whether it can rely on other workers. It cannot if they are full or work is piling up."""
         free_queues = set(filter(self._has_free_worker, self._queues()))
         overdue = any(_overdue_s(one) > POLL_S and not is_separate(one.queue) for one in polled.waiting)
         unserved = any(broker_queue(one.queue) not in free_queues for one in polled.waiting)

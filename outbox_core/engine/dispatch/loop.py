@@ -1,4 +1,4 @@
-"""The dispatcher's threads: one that repeats a step, and one that makes a single read."""
+"""Run a function in a thread, either repeatedly (`Loop`) or once (`start_reading`)."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ _T = TypeVar("_T")
 
 POLL_S = 1.0
 IDLE = math.inf
+"""The wait that a step returns if it has nothing to do until its loop is woken."""
 REST_S = 5.0
 """The wait of a loop that has nothing to check until its worker gets work. `wake_if_resting` ends it."""
 
@@ -30,9 +31,9 @@ _log = logging.getLogger("outbox.dispatcher")
 
 
 class Loop:
-    """Calls `step` again after the seconds that it returns, or when woken. It survives every error.
+    """A thread that calls `step` again after the seconds that it returns, or when woken. It survives every error.
 
-    A loop that runs `on_demand` has no thread until it is woken, and none again soon after its step returns IDLE.
+    An `on_demand` loop starts its thread only when it is woken, and ends the thread soon after a step returns IDLE.
     """
 
     def __init__(
@@ -45,9 +46,10 @@ class Loop:
         busy_wait_s: float = 0.0,
         waits_for_log: bool = True,
     ) -> None:
-        """The thread calls `finish` after its last step. A wait longer than `busy_wait_s` counts as resting.
+        """Create a loop whose thread calls `finish` after its last step.
 
-        Unless it `waits_for_log`, another thread logs its errors.
+        A wait longer than `busy_wait_s` counts as resting. If `waits_for_log` is false, another thread logs the errors,
+        so that a blocked log handler cannot delay the steps.
         """
         self._waits_for_log = waits_for_log
         self._stack_in_step: Stack | None = None
@@ -106,7 +108,7 @@ class Loop:
             thread.join(timeout_s)
 
     def position(self) -> object:
-        """Return a value that stays equal while the current step is at one instruction, or None between steps."""
+        """Return the current step's instruction, or None between steps. Equal values in a row suggest a stuck step."""
         stack = self._stack_in_step
         frame = None if stack is None else stack.frame()
         return None if frame is None else (frame, frame.f_lasti)

@@ -1,4 +1,4 @@
-"""What the dispatcher needs from the broker."""
+"""Define the interface through which workers send each other messages over the broker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What other threads tell the thread that claims. A lost message only delays work, except for `Claimed`."""
+"""Define the messages that other threads send to the claimer. A lost one only delays work, except for `Claimed`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class Expected(NamedTuple):
-    """An effect comes due soon."""
+    """A message that an effect comes due soon."""
 
     effect: DueEffect
     cause: Hashable = None
@@ -19,39 +19,44 @@ class Expected(NamedTuple):
 
 
 class Found(NamedTuple):
-    """A poll has found due effects, which the other workers' polls find too."""
+    """A message that a poll has found due effects. The polls of other workers find them too."""
 
     queue: str
     tenant_ids: Sequence[str]
 
 
 class OthersPolled(NamedTuple):
-    """The queues that have another free worker, and whether due effects need this one nevertheless."""
+    """A message with what a poll has shown about the other workers."""
 
     free_queues: Container[str]
+    """The queues that have another free worker."""
     needed: bool
+    """Whether the due effects need this worker nevertheless."""
 
 
 class PermitFreed(NamedTuple):
-    """The effects that were refused a permit may now get one."""
+    """A message that the effects that were refused a permit may now get one."""
 
     queue: str
     tenant_id: str
 
 
 class RunEnded(NamedTuple):
-    """A job has left its process after `seconds`. `returning_id` is its effect's id, if that may become due again."""
+    """A message that a job has ended after running for `seconds`."""
 
     seconds: float
     returning_id: str
+    """The id of the job's effect if it may become due again, or ""."""
 
 
 class Claimed(NamedTuple):
-    """A drain or the settler returns the `room` that it took, with the effects that it has stored as claimed."""
+    """A message with the effects that another thread has stored as claimed."""
 
     room: int
+    """The room that the thread had reserved, and now gives back."""
     claim: Claim
     known: Mapping[str, object]
+    """See `Accepting.known`."""
 
 
 Notice: TypeAlias = DueEffect | Expected | Found | OthersPolled | PermitFreed | RunEnded

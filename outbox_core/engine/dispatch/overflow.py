@@ -1,4 +1,4 @@
-"""Decide when to tell the other workers about effects that were given to this worker, which has no room."""
+"""Decide when to ask other workers to poll, because this worker has no room for effects that were sent to it."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ if TYPE_CHECKING:
 
 
 _MAX_IN_A_ROW = 6
-"""After this many announcements without catching up, the other workers' polls have found the backlog."""
+"""The most notices before the worker catches up. By then, the other workers' polls have found the backlog."""
 
 
 class Overflow:
-    """Each stored queue in `notices` makes several workers poll, so the notices are few."""
+    """Collects the stored queues whose new effects have waited too long for this worker."""
 
     def __init__(self, clock: Clock, due: DueWork) -> None:
         self._clock = clock
         self.notices: list[str] = []
+        """The stored queues that other workers should poll for. Each wakes several workers, so few are added."""
         self._due = due
         self._unserved_since: dict[str, float] = {}
         self._in_a_row = 0

@@ -1,4 +1,7 @@
-"""What a worker does for operators who have only MongoDB: it reports on itself, and terminates tasks."""
+"""Store a worker's report about itself, and terminate the tasks that operators have asked to end.
+
+Both go through MongoDB, so operators need no access to the broker. Workers also learn of each other from the reports.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ _log = logging.getLogger("outbox.dispatcher")
 
 _STEP_S = 0.25
 _TERMINATE_CHECK_S = 1.0
-"""The time between checks, and the age from which a job is checked. Quicker tasks cost no command."""
+"""The time between checks for terminations, and the age from which a job is checked. Quicker jobs cost no command."""
 
 _STEADY_S = 2.0
 """A change of the running count is recorded early once it has lasted this long."""
@@ -35,7 +38,7 @@ _LAST_REPORT_S = 2.0
 
 
 class Oversight:
-    """It has its own loop, so that its commands never delay the renewal of a lease."""
+    """The thread that reports and terminates. It is separate so that its commands never delay a lease's renewal."""
 
     def __init__(
         self,
@@ -65,6 +68,7 @@ class Oversight:
         self._running_since = 0.0
         self._denied = False
         self.on_topics_left: Callable[[Collection[str]], object] = lambda _: None
+        """Called after a report, with the topics (see `peers.py`) that only the previous report had."""
         self.loop = Loop("reporting to operators", self._step, busy_wait_s=_STEP_S)
         peers.on_update.append(self.loop.wake)
 
@@ -143,7 +147,7 @@ class Oversight:
             self.on_topics_left(set(self._recorded.topics).difference(report.topics))
 
     def report_stopped(self) -> None:
-        """After the loop has stopped, record that the worker has. An outage delays the shutdown only briefly."""
+        """Record that the worker has stopped. Call it after the loop has stopped. An outage delays it only briefly."""
         if self._recorded is None:
             return
         report = replace(self._recorded, queues=(), topics=(), running=0, ordinary=0, stopped=True)

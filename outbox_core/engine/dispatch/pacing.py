@@ -21,7 +21,7 @@ _TENANTS_PER_STEP = 100
 
 
 class TenantQueue:
-    """Distinct tenants in the order of their arrival. Thread-safe."""
+    """A queue of distinct tenants, in the order of their arrival. Thread-safe."""
 
     def __init__(self, runtime: EngineRuntime) -> None:
         self._tenants: dict[str, None] = {}
@@ -66,7 +66,7 @@ class Rate:
         self._times.extend([self._clock.monotonic()] * count)
 
     def recent(self) -> int:
-        """Return how many are in the window, up to `limit`."""
+        """Return the number of occurrences in the window, up to `limit`."""
         oldest = self._clock.monotonic() - self._window_s
         with suppress(IndexError):  # It is empty.
             while self._times[0] < oldest:
@@ -75,10 +75,10 @@ class Rate:
 
 
 class SearchGap:
-    """Keeps the searches of a backlog apart, because their duration grows with the backlog."""
+    """Enforces a gap between the searches of a backlog, because their duration grows with the backlog."""
 
     def __init__(self, clock: Clock, cost: int, longest_s: float) -> None:
-        """The gap is limited to `longest_s`, because a search may have been slow only because MongoDB was."""
+        """Limit the gap to `longest_s`, because a search may have been slow only because MongoDB was."""
         self._clock = clock
         self._cost = cost
         self._longest_s = longest_s
@@ -99,7 +99,7 @@ class SearchGap:
 
 
 class LeastGap:
-    """Keeps a step's runs apart, so that each handles several items. After a quiet moment, it delays nothing."""
+    """Enforces a gap between a step's runs, so that each handles several items. A quiet period causes no delay."""
 
     def __init__(self, clock: Clock, gap_s: float) -> None:
         self._clock = clock
@@ -107,7 +107,7 @@ class LeastGap:
         self._next_at = 0.0
 
     def note(self, items: int) -> None:
-        """Record that the step has just taken everything that was waiting."""
+        """Record that the step has just handled all the waiting items."""
         if items:
             self._next_at = self._clock.monotonic() + self._gap_s
 
@@ -119,7 +119,7 @@ class LeastGap:
 
 
 class Spacing(LeastGap):
-    """Keeps a gap only from `threshold_per_s` items a second on, for a step that takes several commands."""
+    """A gap that applies only from `threshold_per_s` items a second on, for a step that needs several commands."""
 
     def __init__(self, runtime: EngineRuntime, threshold_per_s: int = 120) -> None:
         super().__init__(runtime.clock, timings.GROUP_GAP_S)
@@ -129,7 +129,10 @@ class Spacing(LeastGap):
         self._frequent_until = 0.0
 
     def note(self, items: int) -> None:
-        """The gap varies, so that workers do not all run at the same moment."""
+        """Record the step's items, and set a gap if they are frequent.
+
+        The gap varies, so that workers do not all run at the same moment.
+        """
         now = self._clock.monotonic()
         self._items.note(items)
         if self._items.recent() >= self._frequent:

@@ -1,9 +1,10 @@
-"""Know the live workers, and which of them listen for new work.
+"""Keep track of the live workers (peers), and of which of them listen for new work.
 
-Each open change stream costs MongoDB a little for every write to any collection, so a topic has one listener. A topic
-is one kind of new work, such as the effects of one queue. Its listener is the first of the workers that report it.
+A topic is one kind of new work, such as the effects of one queue. Each open change stream costs MongoDB a little for
+every write to any collection, so only one worker, the listener, opens a stream for a topic. Each worker reports the
+topics for which it can listen, and the one with the lowest id is the listener.
 
-All of this is only a hint. A worker that has died or is not known yet causes a lost race, or a wait for a poll.
+The workers need not agree. A worker that has died or is not known yet causes only a lost race, or a wait for a poll.
 Workers of release 0.4.0 have other names for their topics, so they listen among themselves.
 """
 
@@ -27,7 +28,7 @@ RELAY = "relay"
 
 
 def isolated_topic(topic: str) -> str:
-    """Return what a topic's listener reports while it cannot wake the other workers."""
+    """Return the additional topic that a listener reports while it cannot wake the other workers."""
     return f"isolated:{topic}"
 
 
@@ -46,7 +47,7 @@ class Peers:
 
     @property
     def own(self) -> Peer:
-        """What this worker reports."""
+        """This worker, as it reports itself to the others."""
         return self._own
 
     @property
@@ -60,7 +61,7 @@ class Peers:
         return [peer.worker_id for peer in self._others]
 
     def queue_topic(self, queue: str) -> str:
-        """Return the topic of a stored queue's effects. Each service's listener hears of those without a queue."""
+        """Return the topic of a stored queue. Effects without a queue's name belong to this worker's default queue."""
         return f"effects:{broker_queue(queue) or self._default_queue}"
 
     def offer(self, topics: Callable[[], Iterable[str]]) -> None:
@@ -68,14 +69,14 @@ class Peers:
         self._sources.append(topics)
 
     def update(self, peers: Iterable[Peer]) -> None:
-        """Take the result of a poll."""
+        """Replace the known workers with the ones that a poll has read, and recompute this worker's topics."""
         others = [peer for peer in peers if peer.worker_id != self._worker_id]
         topics = frozenset(topic for source in self._sources for topic in source())
         with self._lock:
             self._change(Peer(self._worker_id, topics, self._own.full), others)
 
     def set_full(self, *, full: bool) -> None:
-        """Note whether this worker is full. One that is alone has nobody to tell."""
+        """Note whether this worker is full. A lone worker never reports being full, because nobody would read it."""
         full = full and not self.is_alone
         if full != self._own.full:
             with self._lock:
@@ -102,11 +103,11 @@ class Peers:
         return [peer for peer in self.members(topic) if peer.worker_id != self._worker_id]
 
     def is_first(self, topic: str) -> bool:
-        """Return whether no other worker precedes this one."""
+        """Return whether this worker's id is lower than that of every other worker that can listen for a topic."""
         return all(peer.worker_id > self._worker_id for peer in self.others(topic))
 
     def listeners(self, topic: str) -> Sequence[Peer]:
-        """Return the workers that listen for a topic: the first or, while that one cannot wake the others, several."""
+        """Return the workers that listen for a topic: the first member, or several while it cannot wake the others."""
         members = self.members(topic)
         if members and isolated_topic(topic) in members[0].topics:
             return list(dict.fromkeys([*members[:MAX_RECIPIENTS], *self._first_free(topic)]))
@@ -125,7 +126,10 @@ class Peers:
         return owner.worker_id == self._worker_id
 
     def is_responsible(self, topic: str) -> bool:
-        """Return whether this worker is a topic's listener, the listener's backup, or its first free worker."""
+        """Return whether this worker is a topic's listener, the listener's backup, or its first free worker.
+
+        The backup is the next member, on another host if possible. It keeps polling in case the listener dies.
+        """
         members = self.members(topic)
         backups = sorted(members[1:], key=lambda peer: _host(peer) == _host(members[0]))
         return self._is_among([*self.listeners(topic), *backups[:1], *self._first_free(topic)])

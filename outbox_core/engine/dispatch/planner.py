@@ -1,12 +1,13 @@
-"""Decide a worker's next claim, without I/O. Only the claimer changes this state, under its lock.
+"""Decide a worker's next claim, without I/O. Only the claimer changes the planner's state, under its lock.
 
-Stored queues take turns, as do the tenants of each. A permit is taken only for a free process, so a queue that needs
-permits keeps its turn until there is one. Otherwise the jobs that other queues claim ahead would leave it none.
+Stored queues take turns, as do the tenants of each. Effects that are stored without a queue's name belong to the
+worker's default queue.
 
-The effects that are stored without a queue's name count as those of the worker's default queue.
+An effect under a limit needs a permit, which is requested only for a free process. A queue that needs permits therefore
+keeps its turn until a process is free. Otherwise the jobs that other queues claim ahead would occupy every process.
 
-A few new effects beside a backlog of quick jobs are claimed at once, and start first. Otherwise each task of an
-ordering key would wait for the backlog's next claim, and then for the jobs that were claimed ahead.
+If a few new effects arrive during a backlog of quick jobs, they are claimed at once and start first. Otherwise each
+task of an ordering key would wait for the backlog's next claim, and then for the jobs that were claimed ahead.
 """
 
 from __future__ import annotations
@@ -45,26 +46,30 @@ _BACKFILL_CHECKS = 4
 
 _FIRST_PER_CLAIM = 8
 _FIRST_PER_POLL = 30
-"""Further effects take their turns, so that they neither stop a backlog nor cost a claim each."""
+"""The most effects a second that start before a backlog. More would stop the backlog, or cost a claim each."""
 
 
 class NextClaim(NamedTuple):
-    """Claim up to `wanted` effects of a turn, with the permits of `admission` if they need any."""
+    """A decision to claim up to `wanted` effects of a turn, with the permits of `admission` if they need any."""
 
     turn: Turn
     wanted: int
     admission: Admission | None
     starts_first: bool = False
+    """Whether the claimed jobs go before the ones that already wait for a process."""
 
 
 class NoClaim(NamedTuple):
-    """Nothing is due, or there is no room. Ask again after `wait_s`."""
+    """A decision to claim nothing, because nothing is due or there is no room. Ask again after `wait_s`."""
 
     wait_s: float
 
 
 class Planner:
-    """Knows what is due and what room there is. Other threads read only `has_due`, `has_backlog` and `wants_more`."""
+    """Chooses claims from the due effects and the worker's room, which is the number of effects that it may claim.
+
+    Without the claimer's lock, other threads read only `has_due`, `has_backlog` and `wants_more`.
+    """
 
     def __init__(
         self, store: EngineStore, runtime: EngineRuntime, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
@@ -77,6 +82,7 @@ class Planner:
         self._poller = poller
         self._timers = Timers(runtime.clock)
         self._claimed: OrderedDict[str, None] = OrderedDict()
+        """The ids of recently claimed effects, whose late announcements are ignored."""
         self._newcomers: dict[str, set[str]] = {}
         """The tenants of each stored queue that have got due effects during another's backlog."""
         self._started_first = Rate(runtime.clock, POLL_S, _FIRST_PER_POLL)
@@ -94,7 +100,7 @@ class Planner:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether the last claim has left due effects, and they are still due."""
+        """Whether more effects were due after the last claim, and some still are."""
         return self._capacity.backlog and self.has_due
 
     @property
@@ -179,7 +185,10 @@ class Planner:
         return NextClaim(self._due.take(first, group_size), count, admission)
 
     def idle_wait_s(self) -> float:
-        """Return how long `next_claim` would have nothing to do, unless a message arrives."""
+        """Return how long `next_claim` would have nothing to do, unless a message arrives.
+
+        If nothing is due, also record that the worker has caught up.
+        """
         if self._due:
             return 0.0
         self._overflow.note_caught_up()
@@ -187,7 +196,10 @@ class Planner:
         return min(REST_S if self._pool.is_idle() else timings.RUNNING_CHECK_S, self._timers.wait_s())
 
     def _turn_beside_backlog(self) -> Turn | None:
-        """No effect overtakes a waiting job of its own tenant and queue, or a queue that the worker serves first."""
+        """Remove and return a turn of tenants whose new effects may start before the backlog, if there are any.
+
+        No effect overtakes a waiting job of its own tenant and queue, or a queue that the worker serves first.
+        """
         while self._newcomers:
             queue, tenant_ids = self._newcomers.popitem()
             if not 0 < len(tenant_ids) <= _FIRST_PER_CLAIM or not self._may_start_first(queue):
@@ -214,16 +226,16 @@ class Planner:
         return self._due.tenants(queue)
 
     def pass_over(self, queue: str, tenant_ids: Sequence[str]) -> None:
-        """Return tenants of the current turn to this round, because the claim will not cover them."""
+        """Put tenants of the current turn back into this round, because the claim will not cover them."""
         self._due.add(queue, tenant_ids, this_round=True)
 
     def exchange_turn(self, turn: Turn, tenant_ids: list[str]) -> Turn:
-        """Pass over a turn, and return one of other waiting tenants."""
+        """Put a turn's tenants back into this round, and return a turn of the given waiting tenants instead."""
         self.pass_over(turn.queue, turn.tenant_ids)
         return self._due.take_tenants(turn.queue, tenant_ids)
 
     def count_backfill_check(self, queue: str) -> bool:
-        """Return whether a stored queue's next claim must look for live work, and count that check."""
+        """Return whether a stored queue's next claim must look for work outside its backfill, and count the check."""
         if not self._backfills.get(queue):
             return False
         self._backfills[queue] -= 1
@@ -254,7 +266,7 @@ class Planner:
         self._due.add_again(queue, again, claim)
 
     def note_started_first(self, claimed: int) -> None:
-        """Note a claim beside a backlog, which it has not ended."""
+        """Note a claim of effects that start before a backlog. The claim does not show that the backlog has ended."""
         self._started_first.note(max(1, claimed))
         self._capacity.claim_size.note_other_work()
         self._capacity.backlog = bool(self._due)
@@ -270,7 +282,7 @@ class Planner:
         self._capacity.note_skipped(skipped, claimed)
 
     def note_backfill(self, queue: str, claim: Claim) -> None:
-        """Note whether a claim has met a backfill."""
+        """Note whether a claim contains effects of a backfill."""
         if any(effect.rank == BACKFILL_RANK for effect in claim.effects):
             self._backfills[queue] = _BACKFILL_CHECKS
             self._capacity.claim_size.note_other_work()  # A live event may come to wait for the key of any outcome.
@@ -289,13 +301,13 @@ class Planner:
         return self._capacity.wanted() if is_ready and self.idle_wait_s() > 0 else 0
 
     def reserve_room(self, wanted: int) -> int:
-        """Reserve up to this much of the room that no due effect needs, and return how much."""
+        """Reserve room for up to `wanted` new effects, and return for how many. Due effects have precedence."""
         room = min(wanted, self._unused_room())
         self._capacity.reserved += room
         return room
 
     def return_room(self, room: int) -> None:
-        """Take back room that was reserved."""
+        """Free the room that `reserve_room` has reserved."""
         self._capacity.reserved -= room
 
     # Other workers

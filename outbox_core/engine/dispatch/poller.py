@@ -1,4 +1,8 @@
-"""Poll for everything that a worker must know, in one command a second."""
+"""Poll for everything that a worker must know, in one command a second.
+
+A poll reads the queues and tenants with due effects, the pauses, and the live workers. It finds every due effect
+eventually, so a change stream or a message between workers may fail without losing work.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +37,10 @@ _BACKOFF = 3
 
 
 class Poller:
-    """Passes each result to `on_polled`, and its effects to `on_waiting`. It also finds the due entries of `app`.
+    """The thread that polls, and gives each result to its callbacks.
 
-    Those also receive whether the poll is `thorough`: announcements may have been missed, so new work counts too.
-    Otherwise work is left to its listener for `patience_s`. That grows when commands are slow, so that workers do not
-    add to an overload by competing for every effect.
+    A poll normally ignores effects that have been due for less than `patience_s`, because another worker has probably
+    been told of them. A thorough poll includes them. It is made when announcements may have been missed.
     """
 
     def __init__(
@@ -61,13 +64,19 @@ class Poller:
         self._last_revoked_at: datetime | None = None
         self._unanswered_since: float | None = runtime.clock.monotonic()
         self.app = ""
+        """The application whose due schedule entries a poll also reads."""
         self.on_polled: list[Callable[[Polled], object]] = []
+        """Called with the result of each poll."""
         self.on_waiting: Callable[[Sequence[Waiting], bool], object] = lambda *_: None
+        """Called with the claimable effects that a poll has found, and with whether the poll was thorough."""
         self.loop = Loop("polling for work", self.step)
 
     @property
     def patience_s(self) -> float:
-        """How long new work is left to the worker to which it was announced."""
+        """How long polls ignore a new effect, so that the worker to which it was announced can claim it.
+
+        It grows when commands are slow, so that workers do not add to an overload by competing for every effect.
+        """
         return min(POLL_S, timings.PATIENCE_S + timings.PATIENCE_POLLS * self._poll_s)
 
     @property
@@ -78,7 +87,7 @@ class Poller:
 
     @contextmanager
     def _awaiting_answer(self) -> Iterator[None]:
-        """Enclose a command. If it raises, the wait continues."""
+        """Count the block's command towards `unanswered_s`. If it raises, the count continues."""
         if self._unanswered_since is None:
             self._unanswered_since = self._runtime.clock.monotonic()
         yield
@@ -109,7 +118,10 @@ class Poller:
         self.poll_within(self.patience_s)
 
     def pauses(self, tenant_ids: Sequence[str]) -> Mapping[str, frozenset[Scope]]:
-        """Return the tenants' pauses. They are read unless a recent poll found none, so a resume applies at once."""
+        """Return the tenants' pauses.
+
+        They are read from the store unless a recent poll found none for these tenants, so a resume applies at once.
+        """
         if self._has_pauses():
             known = {tenant_id: scopes_for_tenant(self._pauses, tenant_id) for tenant_id in tenant_ids}
             if not any(known.values()):
@@ -125,6 +137,7 @@ class Poller:
         return self._last_revoked_at if self._has_pauses() else None
 
     def _has_pauses(self) -> bool:
+        """Return whether the last poll's copy of the pauses is recent enough to use."""
         return self._runtime.clock.monotonic() < self._pauses_until
 
     def step(self) -> float:
@@ -186,6 +199,6 @@ class Poller:
             self._searches.note(started)
 
     def _claimable(self, waiting: Sequence[Waiting]) -> Sequence[Waiting]:
-        """Leave out the effects of paused tenants and closed limits, which stay due but cannot be claimed."""
+        """Filter out the effects that are due but cannot start, because of a paused tenant or a closed limit."""
         paused = {scope.tenant_id for scope in self._pauses if scope.kind is PauseKind.TENANT}
         return self._closed.note_waiting([one for one in waiting if one.tenant_id not in paused])

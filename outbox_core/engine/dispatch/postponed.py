@@ -1,4 +1,9 @@
-"""Start the work that other workers have postponed, because no worker of its queue had its task."""
+"""Start the work that other workers have postponed, because no worker of its queue had its task.
+
+For example, worker A runs an old release without `send_invoice`, so it postpones a call of the task. Worker B starts
+with the new release, and reports that it has the task. From then on, A does not postpone the task's calls, and B makes
+the earlier call due again.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ _CALLS_PER_WRITE = 1_000
 
 
 class PostponedWork:
-    """Once a worker has reported its tasks, the others leave their calls to it. A search finds the earlier calls."""
+    """The thread that makes postponed calls due, shortly after this worker has reported that it can run them."""
 
     def __init__(self, finder: WorkFinder, runtime: EngineRuntime, pool: Pool, on_due: Callable[[], object]) -> None:
         self._finder = finder
@@ -29,7 +34,7 @@ class PostponedWork:
         self.loop = Loop("looking for postponed calls", self._step, on_demand=True)
 
     def search_soon(self) -> None:
-        """Note that the worker has reported new tasks or queues."""
+        """Schedule a search for postponed calls, because the worker has reported new tasks or queues."""
         self._search_at = self._runtime.clock.monotonic() + timings.POSTPONED_SEARCH_S
         self.loop.wake()
 

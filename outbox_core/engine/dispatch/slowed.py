@@ -1,4 +1,7 @@
-"""Claim the other work of a tenant while one of its tasks waits for its outcomes to be stored."""
+"""Claim a tenant's other work while one of its tasks is slowed.
+
+A task is slowed while too many of its outcomes are unwritten. Claims then skip its calls.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class SlowedSearches:
-    """Such a claim may read the slowed task's whole backlog, so these claims get a limited share of the time."""
+    """Limits the share of time for claims that skip a slowed task, because each may read the task's whole backlog."""
 
     def __init__(self, clock: Clock, planner: Planner) -> None:
         self._clock = clock
@@ -29,7 +32,7 @@ class SlowedSearches:
     def choose(self, queue: str, tenant_ids: Sequence[str], slowed: Collection[WorkKind]) -> Sequence[str]:
         """Return the tenants to claim for now, and give the others a later turn.
 
-        Those with `slowed` work are claimed for apart from the others, and only if it is time for a search.
+        Tenants with `slowed` work get a separate claim, and only once the gap after the previous one has ended.
         """
         affected = {work.tenant_id for work in slowed}
         searched = [tenant_id for tenant_id in tenant_ids if tenant_id in affected]

@@ -1,4 +1,4 @@
-"""Decide when an idle worker may leave its polls to the others."""
+"""Decide when an idle worker may skip polls, because other workers watch its queues."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ if TYPE_CHECKING:
 
 
 class Standby:
-    """On standby, a worker polls rarely. Meanwhile it only checks for overdue effects, in case a wake-up was lost.
+    """The state in which an idle worker polls rarely, and otherwise only checks for overdue effects.
 
-    A topic's listener never goes on standby. Nor does its backup, which is on another host if there is one.
+    Another worker wakes it when there is work, and the checks cover a lost wake-up. A topic's listener (see `peers.py`)
+    never goes on standby. Nor does its backup, which is on another host if there is one.
     """
 
     def __init__(self, clock: Clock, pool: Pool, peers: Peers, wakeups: Wakeups) -> None:
@@ -32,7 +33,7 @@ class Standby:
         self._is_poll_requested = True
         self._is_polling = False
         self.is_active = False
-        """Whether a poll has been left out. The worker then claims nothing, because limits may have changed."""
+        """Whether a poll has been skipped. The worker then claims nothing, because limits may have changed."""
 
     @property
     def needs_poll(self) -> bool:
@@ -40,7 +41,7 @@ class Standby:
         return self.is_active and not self._is_polling
 
     def request_poll(self) -> None:
-        """Do not leave out the next poll."""
+        """Prevent the next poll from being skipped."""
         self._is_poll_requested = True
 
     def note_work(self) -> None:
@@ -48,7 +49,7 @@ class Standby:
         self._worked_at = self._clock.monotonic()
 
     def begin(self, polled_at: float) -> bool:
-        """Begin or continue the standby if the poll that is due may be left out. Return whether it may."""
+        """Return whether the poll that is due may be skipped. If so, begin or continue the standby."""
         is_recent = self._clock.monotonic() - polled_at < timings.STANDBY_S
         if self._is_poll_requested or not (self._is_allowed() and is_recent):
             return False
@@ -56,12 +57,12 @@ class Standby:
         return True
 
     def end(self) -> None:
-        """Note that a poll has read the current limits."""
+        """End the standby, because a poll has read the current limits."""
         self.is_active = False
 
     @contextmanager
     def polling(self) -> Iterator[None]:
-        """Enclose a poll, which answers every earlier request."""
+        """Mark the block as a poll, which satisfies every earlier `request_poll`."""
         self._is_poll_requested = False
         self._is_polling = True
         try:

@@ -1,8 +1,12 @@
 """Keep a backlog of paused or unknown tasks from being claimed call by call.
 
-Once a claim has met such a call, later claims skip its task, while its calls are set aside in bulk. Those of an unknown
-task move to a stored queue of its own, where the workers that have the task claim them as usual. They
-move back once every worker of their queue has the task, because priorities apply only within a stored queue.
+A task is unknown to a worker that has no code for it. Once a claim has met a paused or unknown call, later claims skip
+its task, while bulk writes set its calls aside. Paused calls get the state `paused`, and the calls of an unknown task
+move to a separate stored queue.
+
+For example, a deploy adds `send_invoice`. Worker A runs the old release, claims one of the calls, and moves them all to
+the task's separate queue. Worker B runs the new release, and claims them from there. Once every worker of the queue has
+the task, B moves the remaining calls back, because priorities apply only within a stored queue.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ class _WorkersWithTask(NamedTuple):
 
 
 class UnrunnableTasks:
-    """`skipped` are the calls that remain to be set aside. Only the thread that claims uses it."""
+    """Tracks the paused and unknown tasks that claims meet, and sets their calls aside. Only the claimer uses it."""
 
     def __init__(self, store: EngineStore, finder: WorkFinder, runtime: EngineRuntime) -> None:
         self._store = store
@@ -57,9 +61,10 @@ class UnrunnableTasks:
         self._tenants: set[str] = set()
         self._unknown_queues: set[str] = set()
         self.skipped: dict[Unrunnable, None] = {}
+        """The tasks whose calls remain to be set aside, in order. Claims skip them meanwhile."""
 
     def note(self, claim: Claim, pauses: Mapping[str, frozenset[Scope]]) -> None:
-        """Find the paused and unknown tasks of a claim."""
+        """Find the paused and unknown tasks of a claim, so that later claims skip them."""
         for effect in claim.effects:
             if effect.call is None:
                 continue
@@ -87,6 +92,7 @@ class UnrunnableTasks:
         self.skipped[Unrunnable(effect.queue, effect.name, pause)] = None
 
     def _close(self, queue: str, now: datetime) -> None:
+        """Stop claiming from a stored queue for a while, because this worker lacks its task."""
         self._runtime.controls.note_unknown(queue, now)
         self._unknown_queues.add(queue)
 
@@ -101,7 +107,10 @@ class UnrunnableTasks:
         return _WorkersWithTask(some_have_it=any(has_task), all_have_it=all(has_task))
 
     def split(self, tenant_ids: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
-        """Return the tenants to claim for now and next. Skipped calls must not hide those of another tenant."""
+        """Return the tenants to claim for now, and the ones to claim for next.
+
+        Tenants with skipped calls get a separate claim, so that their calls do not hide another tenant's.
+        """
         if not self.skipped:
             self._tenants.clear()
         with_skipped = [tenant_id for tenant_id in tenant_ids if tenant_id in self._tenants]
@@ -109,7 +118,7 @@ class UnrunnableTasks:
         return (with_skipped, others) if with_skipped else (others, ())
 
     def return_if_known(self, claim: Claim) -> None:
-        """After a claim from a backlog that was set aside, move some of it back unless a worker lacks the task."""
+        """Move some calls back after a claim from a task's separate queue, if every worker now has the task."""
         runtime = self._runtime
         queue = claim.effects[0].queue
         name = task_of(queue)
@@ -125,7 +134,11 @@ class UnrunnableTasks:
             hint_queue(runtime.hints, claim.effects[0].tenant_id, unlimited_queue(queue))
 
     def claim_size(self, queue: str, wanted: int) -> int:
-        """Return how many effects to claim. The occasional claim of an unknown task's calls needs no process."""
+        """Return how many effects to claim from a stored queue, whose task this worker may lack.
+
+        Without the task, it claims none if another worker has it. Otherwise it occasionally claims a sample, which can
+        exceed `wanted` because the calls need no process.
+        """
         if is_left_queue(queue) and self._runtime.controls.is_unknown(queue):
             return 0
         if not self._lacks_code(queue):
@@ -138,14 +151,20 @@ class UnrunnableTasks:
         return max(wanted, _SAMPLE)
 
     def _lacks_code(self, queue: str) -> bool:
-        """A claim without a permit could take an effect for which another worker has just got one."""
+        """Return whether a stored queue is for a task or other code that this worker lacks.
+
+        A claim from it has no permit, so it could get an effect for which another worker has just been granted one.
+        """
         name = needed_code(queue)
         if not name or self._runtime.handler(name):
             return False
         return queue in self._unknown_queues or not (is_left_queue(queue) or endpoint_of(queue))
 
     def set_some_aside(self) -> None:
-        """Make one write, if it is time. After an error, the task is skipped only once a claim meets it again."""
+        """Set some calls of one skipped task aside, if it is time for the next write.
+
+        After an error, the task is not skipped until a claim meets it again.
+        """
         clock = self._runtime.clock
         started_at = clock.monotonic()
         if not self.skipped or started_at < self._write_at:

@@ -1,4 +1,4 @@
-"""Wake other workers through the broker, and know which of them answer.
+"""Wake other workers through the broker, and keep track of which of them answer.
 
 A wake-up is only a hint. Its receiver claims from MongoDB as usual, so one that is lost, late or forged does no harm.
 """
@@ -32,7 +32,7 @@ _log = logging.getLogger("outbox.dispatcher")
 
 
 class Wakeup(BaseModel):
-    """What one worker asks of another."""
+    """A message in which one worker asks another to look for work."""
 
     effects: list[Inserted] = []
     """New effects to claim or to unblock."""
@@ -47,14 +47,17 @@ class Wakeup(BaseModel):
 
 @dataclass(slots=True)
 class _Contact:
+    """When another worker was last asked for an answer, and since when it has owed one."""
+
     asked_at: float = -math.inf
     unanswered_since: float = math.inf
 
 
 class Wakeups:
-    """A worker that gets wake-ups is asked for an answer once a second. One that gives none gets no more work.
+    """Sends and receives a worker's wake-ups. Any thread may call it, and no call blocks.
 
-    It may have died or use another broker, or the broker may have stopped. Any thread may call this, and none blocks.
+    While worker A sends wake-ups to worker B, it asks for an answer once a second. If B gives none, A sends it no more
+    work until it does. B may have died or use another broker, or the broker may have stopped.
     """
 
     def __init__(self, mailbox: Mailbox, clock: Clock, peers: Peers) -> None:
@@ -73,13 +76,13 @@ class Wakeups:
         return self._mailbox.is_open
 
     def _follow_peers(self) -> None:
-        """A worker that is alone opens no connection."""
+        """Update the contacts, and open the mailbox if there are any. A worker that is alone opens no connection."""
         self._contacts = {one: self._contacts.get(one) or _Contact() for one in self._peers.other_ids}
         if self._contacts:
             self._mailbox.open(self._peers.own.worker_id, self._receive)
 
     def reachable(self, topic: str) -> list[Peer]:
-        """Return a topic's other workers that have not failed to answer. Those that have are asked again."""
+        """Return a topic's other workers, except the ones whose answer is overdue, which are asked again."""
         if not self.is_connected:
             return []
         now = self._clock.monotonic()
@@ -111,20 +114,20 @@ class Wakeups:
         self._post(peer.worker_id, wakeup)
 
     def ask_some_to_poll(self, topic: str) -> None:
-        """Wake some of a topic's workers, those that are free first. The next call begins with the others."""
+        """Ask some of a topic's workers to poll, preferring free ones. Successive calls rotate through the workers."""
         peers = deque(self.reachable(topic))
         peers.rotate(-next(self._rotation))
         for peer in sorted(peers, key=lambda peer: peer.full)[:MAX_RECIPIENTS]:
             self.send(peer, Wakeup(poll=True))
 
     def ask_to_poll(self, topics: Iterable[str], limit: int | None = None) -> None:
-        """Wake the other workers of these topics once, or only the first `limit` of each topic."""
+        """Ask each other worker of the topics to poll, or only the first `limit` workers of each topic."""
         peers = [peer for topic in sorted(topics) for peer in self._peers.others(topic)[:limit]]
         for peer in dict.fromkeys(peers):
             self.send(peer, Wakeup(poll=True))
 
     def hand_over(self, topics: Iterable[str]) -> None:
-        """Wake the workers that may become responsible for topics that this one no longer reports."""
+        """Wake the workers that may become responsible for topics that this worker has stopped reporting."""
         self.ask_to_poll(topics, MAX_RECIPIENTS)
 
     def _contact(self, worker_id: str) -> _Contact:

@@ -1,6 +1,6 @@
-"""Wake the dispatcher through a change stream.
+"""Tell the dispatcher about inserts through a MongoDB change stream.
 
-It is only a hint, because it needs a privilege and can lag on shards. Polls find whatever it misses.
+The stream is only a hint, because it needs a privilege and can lag on shards. Polls find whatever it misses.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ _log = logging.getLogger("outbox.dispatcher")
 _S = TypeVar("_S")
 
 _FLOOD = 400
-"""After a batch of this size, polling is cheaper than reading every insert."""
+"""The number of inserts in one read that closes the stream, because polling is then cheaper than reading each."""
 
 _MAX_READERS = 3
 
 
 class Watcher(Generic[_S]):
-    """Keeps a stream open for what `select` returns, if anything. After a flood of inserts, it waits while `is_busy`.
+    """Keeps a change stream open for the selection that `select` returns, or none if it returns None.
 
     A stream's thread can wait for the server for several seconds. A new selection therefore gets a new thread, and the
-    earlier one ends when its wait does.
+    earlier thread ends when its wait does.
     """
 
     def __init__(
@@ -51,9 +51,12 @@ class Watcher(Generic[_S]):
         self.watch = watch
         self.on_inserts = on_inserts
         self.on_missed = on_missed
+        """Called when inserts may have been missed: after a stream opens, and after a flood has closed it."""
         self.is_busy = is_busy
+        """Returns whether a stream that a flood of inserts has closed should remain closed."""
         self.spacing = spacing
         self.refused = False
+        """Whether the stream cannot be opened, because of a missing privilege or the configuration."""
         self._select = select
         self._selected: _S | None = None
         self._readers: list[_Reader[_S]] = []
@@ -136,7 +139,7 @@ class _Reader(Loop, Generic[_S]):
         return 0.0
 
     def _after_error(self, error: OutboxError) -> float:
-        """The other threads report an outage, so only a refusal is logged here, once."""
+        """Return the wait before the next try. Only a refusal is logged, once, because other threads report outages."""
         watcher = self._watcher
         if not isinstance(error, AccessDeniedError | ConfigurationError):
             return POLL_S
