@@ -1,7 +1,8 @@
-"""Notice that a transactional batch has written for a call, and has then failed or retried it.
+"""Detect that a transactional batch has written for a call, and has then failed or retried the call.
 
-A write does not say which call it is for. It is attributed to the calls that the function has read just before it:
-one call in a loop, and all of them for a bulk write.
+The batch's transaction would commit the write although the call has not succeeded. A write does not say which call it
+is for, so it is attributed to the calls that the function has read just before it: one call in a loop, and all of them
+for a bulk write. A call's mark is the result, failure or retry that the function has set for it.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ class BatchWrites:
         self._read.clear()
 
     def check(self, checks: Checks, name: str) -> None:
-        """Call this before the commit. If it raises StrictModeError, the calls at fault lose their marks."""
+        """Fail a check if a call with a write is marked as failed or retried. Call it before the commit.
+
+        If it raises StrictModeError, the calls at fault lose their marks.
+        """
         failed = [call for call in self._written if isinstance(call.mark, Fails | Retries)]
         if not failed:
             return
@@ -57,13 +61,13 @@ current_batch_writes: ContextVar[BatchWrites | None] = ContextVar("outbox_batch_
 
 
 def note_batch_write() -> None:
-    """Note a write, call or event in the current transaction, if it is that of a batch."""
+    """Note a write, call or event in the current transaction, if the transaction belongs to a batch."""
     if writes := current_batch_writes.get():
         writes.note_write()
 
 
 class TransactionalCall(BatchCall):
-    """A call in a transactional batch."""
+    """A call in a transactional batch, which tells `BatchWrites` whenever its data is read."""
 
     __slots__ = ()
 

@@ -1,4 +1,8 @@
-"""The asyncio tasks and threads that one run has started, and which of them end with it."""
+"""Track the asyncio tasks and threads that one run has started (its branches), and end them with the run.
+
+The run's body is the asyncio task that runs the task's function. A step is a part of the function whose result is
+stored, so that a later run does not repeat it.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +28,13 @@ _log = logging.getLogger("outbox.run")
 
 
 class Branches:
-    """`threads` has the asyncio task that has started each unfinished call in a thread.
-
-    After `end`, `awaited_threads` are those that must not overlap a retry.
-    """
+    """The asyncio tasks and threads of one run."""
 
     def __init__(self) -> None:
         self.threads: dict[Future[Any], Task | None] = {}
+        """The unfinished calls in threads, each with the asyncio task that has started it."""
         self.awaited_threads: list[Future[Any]] = []
+        """The calls in threads that the run must wait for, so that they do not overlap a retry. `end` sets it."""
         self.is_interrupted = False
         self._parents: WeakKeyDictionary[Task, Task | None] = WeakKeyDictionary()
         self._in_steps: list[Task | None] = []
@@ -49,7 +52,7 @@ class Branches:
             self._parents[task] = asyncio.current_task(task.get_loop())
 
     def has_others(self) -> bool:
-        """Return whether a task of the run is unfinished, apart from the current one and those that have started it."""
+        """Return whether an asyncio task of the run is unfinished, apart from the current one and its ancestors."""
         own = set(self._lineage(asyncio.current_task()))
         return any(not task.done() and task not in own for task in list(self._parents))
 
@@ -61,7 +64,7 @@ class Branches:
 
     @contextmanager
     def step(self) -> Iterator[None]:
-        """Let a step finish even if the body ends meanwhile."""
+        """Mark the block as a step, which may finish even if the body ends meanwhile."""
         if self._is_ending:
             raise asyncio.CancelledError
         task = asyncio.current_task()
@@ -101,12 +104,16 @@ class Branches:
         return task is not None and (task is self._body or task.done())
 
     def _lineage(self, task: Task | None) -> Iterator[Task]:
+        """Yield an asyncio task, the task that has created it, and so on."""
         while task is not None:
             yield task
             task = self._parents.get(task)
 
     def _abandoned(self) -> list[Task]:
-        """The branches of a task that goes on, such as a shared client's, are left to it."""
+        """Return the unfinished tasks that only an ended `gather` awaits, and whose ancestors have all ended.
+
+        The branches of a task that is still running, such as a shared client's, are not included.
+        """
         left = [task for task in list(self._parents) if not task.done() and _is_left_by_gather(task)]
         return [task for task in left if all(map(self._has_ended, self._lineage(self._parents[task])))]
 

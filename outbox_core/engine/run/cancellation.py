@@ -15,21 +15,23 @@ if TYPE_CHECKING:
 
 
 class Cancellation:
-    """Set when a run is terminated, or loses its claim. A pool process gets one of its own.
+    """A flag that is set when a run is terminated or loses its claim.
 
-    It takes no lock, because signal handlers set it. `end_process` exits if the run has a process to itself.
+    It uses no lock, because signal handlers set it. Pickling it for a pool process gives a new, unset flag.
     """
 
     def __init__(self) -> None:
         self.is_set = False
         self.interrupts: list[Callable[[], object]] = []
+        """The functions that `cancel` calls to cancel the run's coroutines."""
         self.end_process: Callable[[], None] = lambda: None
+        """Exits the process if the run has one to itself, and otherwise does nothing."""
 
     def __reduce__(self) -> tuple[type[Cancellation], tuple[()]]:
         return Cancellation, ()
 
     def cancel(self) -> None:
-        """Set it, and cancel the run's coroutines."""
+        """Set the flag, and cancel the run's coroutines."""
         if self.is_set:  # A second interruption would end the coroutine's clean-up.
             return
         self.is_set = True
@@ -61,7 +63,11 @@ class StopCheck:
         return self._noticed is not None or (self._soft is not None and elapsed >= self._soft)
 
     def call(self, function: Callable[[], object]) -> object:
-        """Call the function. If it has stopped early, end the run as the prefork pool would have."""
+        """Call the function, and return its result.
+
+        If `is_cancelled` has told it of a cancellation or the hard limit, raise the matching error instead, so that the
+        run ends as it would in the prefork pool.
+        """
         token = current_check.set(self)
         try:
             result = function()

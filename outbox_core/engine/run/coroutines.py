@@ -45,8 +45,8 @@ _log = logging.getLogger("outbox.run")
 def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
     """Run a coroutine in a copy of the current context, and return its result.
 
-    At a time limit, it is cancelled, and the limit's error is raised once it has ended. If the run is cancelled, so is
-    the coroutine, and RunCancelledError is raised unless it still returns.
+    At a time limit, the coroutine is cancelled, and the limit's error is raised once it has ended. If the run is
+    cancelled, so is the coroutine, and RunCancelledError is raised unless the coroutine still returns.
     """
     if threading.current_thread().name == LOOP_THREAD:
         coroutine.close()
@@ -57,7 +57,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
 
 
 class _TaskThread(Executor):
-    """Calls functions in the thread that waits for a coroutine, until it is closed."""
+    """An executor that calls functions in the thread that waits for a coroutine, until it is closed."""
 
     def __init__(self) -> None:
         self._calls: Queue[tuple[Future[Any], Callable[[], object]] | None] = Queue()
@@ -89,6 +89,8 @@ class _TaskThread(Executor):
 
 
 class _Run:
+    """One run of a coroutine. `_capture` runs on the event loop, while `run` waits in the task's thread."""
+
     def __init__(self, thread: _TaskThread) -> None:
         self._thread = thread
         self._hard, self._soft = time_limits.get()
@@ -118,12 +120,15 @@ class _Run:
         return self._ended.result()
 
     def _discard_error(self) -> None:
-        """Free the variables of an interrupted coroutine. The run raises another error than the coroutine did."""
+        """Free the local variables in an interrupted coroutine's error, because the run raises a different error."""
         if not self._ended.cancelled() and (error := self._ended.exception()) is not None:
             free_locals([error])
 
     def _stop(self) -> None:
-        """A retry must not overlap a coroutine that ignores cancellation. The worker kills it after KILL_GRACE."""
+        """Cancel the coroutine and wait until it ends, so that a retry cannot overlap it.
+
+        If the coroutine ignores the cancellation, the worker kills it after KILL_GRACE.
+        """
         while not self._ended.cancel():  # That succeeds only if the coroutine has not started.
             with suppress(BotOverstayedError, *([self._soft[1]] if self._soft else [])):
                 self._interrupt()
@@ -153,6 +158,7 @@ class _Run:
         return [task_loop().call_later(limit.total_seconds(), self._time_out, error) for limit, error in errors.items()]
 
     async def _capture(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        """Await the coroutine under its time limits, store its result or error in `_ended`, and end its branches."""
         if not self._ended.set_running_or_notify_cancel():
             coroutine.close()
             return

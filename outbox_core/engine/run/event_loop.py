@@ -1,4 +1,4 @@
-"""The one event loop of a process, on which `async def` bots and tasks share clients and connections."""
+"""Run one event loop in each process, on which `async def` bots and tasks share clients and connections."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class _Threads(ThreadPoolExecutor):
     """The threads of `asyncio.to_thread`."""
 
     def submit(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
-        """Call a function, and tell the current run about it."""
+        """Call a function in a thread, and record the call among the current run's branches."""
         future = super().submit(closing_connections, in_callers_schema(partial(function, *args, **kwargs)))
         if (branches := current_branches.get()) is not None:
             branches.threads[future] = asyncio.current_task()
@@ -45,7 +45,10 @@ def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any
 
 
 def _hide_from_other_greenlets() -> None:
-    """Under gevent, this thread is a greenlet, but asyncio records its running loop for the real thread."""
+    """Make the running loop visible only to the current greenlet, by swapping it at each switch.
+
+    Under gevent, the loop's thread is a greenlet, but asyncio records its running loop for the real thread.
+    """
     greenlet = sys.modules.get("greenlet")
     if greenlet is None or (own := greenlet.getcurrent()).parent is None:
         return
@@ -72,7 +75,7 @@ def _hide_from_other_greenlets() -> None:
 
 
 def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """Asyncio stops its loop when any of its tasks raises one of these. That must not stop the other runs."""
+    """Run the loop, and restart it after a task's SystemExit or KeyboardInterrupt so that other runs continue."""
     _hide_from_other_greenlets()
     while True:
         with suppress(SystemExit, KeyboardInterrupt):

@@ -1,4 +1,8 @@
-"""Turn a claim into jobs, and check and run each according to its kind."""
+"""Turn a claim into jobs, and check and run each according to its kind.
+
+A job is an effect that this worker has claimed. Its `Kind` (`engine/extending.py`) knows how to run it. The worker
+calls `accept_claim` after each claim, and the pool calls `run_effect` for each job that may start.
+"""
 
 from __future__ import annotations
 
@@ -42,10 +46,10 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
     redirects: Sequence[Redirect] = (),
     last_revoked_at: datetime | None = None,
 ) -> list[Job]:
-    """Add a claim's effects to `held`, finish those that must not run, and return the others in order.
+    """Add a claim's effects to `held` as jobs, finish the ones that must not run, and return the others in order.
 
-    A tenant's pauses are read unless they are in `pauses`, and what the jobs' kinds need unless that is
-    `known`. On an error, the effects are left in `held` for release.
+    `pauses` and `known` are what the caller has already read, by tenant: the pauses, and the data that the jobs' kinds
+    need. Anything missing is read here. On an error, the jobs are queued in `held` for release.
     """
     jobs = [new_job(runtime, claim, effect) for effect in claim.effects]
     held.add(jobs)
@@ -75,8 +79,8 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
 def _join_batches(runtime: EngineRuntime, held: HeldJobs, jobs: Sequence[Job]) -> list[Job]:
     """Join each tenant's jobs into a batch, and return the first job of each, which stands for its batch.
 
-    A batch whose calls differ in their headers needs several calls of the function.
-    A rate's permit allows only one, so `has_rate` tells `run_batch` to leave the other calls for a later claim.
+    A batch whose calls differ in their headers needs several calls of the function. A permit under a rate limit allows
+    only one, so `has_rate` tells `run_batch` to defer the other calls to a later claim.
     """
     batches = defaultdict(list)
     for job in jobs:
@@ -90,7 +94,10 @@ def _join_batches(runtime: EngineRuntime, held: HeldJobs, jobs: Sequence[Job]) -
 def outcome_without_run(
     runtime: EngineRuntime, job: Job, pauses: frozenset[Scope], redirects: Sequence[Redirect]
 ) -> Outcome | None:
-    """Return the outcome of a job that this worker must not run, or None if it must."""
+    """Set a job's policy, and return its outcome if this worker must not run it, or None if it must.
+
+    Unlike `check_effect`, it also applies `redirects`, which can move the job to the stored queue of other workers.
+    """
     runtime.kind(job.effect).set_policy(runtime, job)
     outcome = check_effect(runtime, job, pauses)
     returns_to_limit = isinstance(outcome, Rerouted) and job.effect.call is not None
@@ -125,9 +132,9 @@ def check_effect(runtime: EngineRuntime, job: Job, pauses: frozenset[Scope]) -> 
 
 
 def run_effect(stores: EngineTenants, runtime: EngineRuntime, job: Job) -> Result:
-    """Run a job that has passed `check_effect`. Errors of user code become outcomes.
+    """Run a job that `check_effect` has allowed, and return its result. Errors of user code become outcomes.
 
-    After a crash, the effect is reclaimed and runs again with the same id.
+    If the worker dies during the run, the lease expires, and the effect is reclaimed and runs again with the same id.
     """
     kind = runtime.kind(job.effect)
     with job.log_context():
@@ -144,7 +151,7 @@ def run_effect(stores: EngineTenants, runtime: EngineRuntime, job: Job) -> Resul
 
 
 def _record(runtime: EngineRuntime, jobs: Sequence[Job], run: Callable[[], Sequence[Outcome | None]]) -> None:
-    """Give jobs the outcomes that `run` returns, or the one that its error means."""
+    """Call `run`, and set each job's outcome from its return value or from the OutboxError that it raises."""
     outcomes: Sequence[Outcome | None] = [None] * len(jobs)
     try:
         outcomes = run()

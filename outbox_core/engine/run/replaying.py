@@ -1,4 +1,4 @@
-"""Whether `outbox tasks check` is replaying tasks, whose calls are then discarded and whose writes are refused."""
+"""Track whether `outbox tasks check` is replaying tasks, which discards their calls and refuses their writes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 end_replay: ContextVar[Callable[[str], object] | None] = ContextVar("outbox_end_replay", default=None)
-"""Ends the current replay at a place, by raising."""
+"""The function that ends the current replay by raising. Its argument describes what the task has reached."""
 
 _checking = threading.Event()
 _leftover_threads: WeakSet[threading.Thread] = WeakSet()
@@ -22,7 +22,10 @@ _leftover_threads: WeakSet[threading.Thread] = WeakSet()
 
 @contextmanager
 def replaying() -> Iterator[None]:
-    """Apply to the whole process, because tasks start threads. Those that outlive the block stay replaying."""
+    """Mark the whole process as replaying during the block, because tasks can start threads.
+
+    A thread that starts in the block and outlives it still counts as replaying afterwards.
+    """
     earlier = set(threading.enumerate())
     _checking.set()
     try:
@@ -33,7 +36,7 @@ def replaying() -> Iterator[None]:
 
 
 def _is_shared(thread: threading.Thread) -> bool:
-    """The outbox's event loop and its executors also serve what the process does next."""
+    """Return whether a thread belongs to the outbox or its event loop, and so also serves work after the replay."""
     return thread.name.startswith(("outbox", "asyncio"))
 
 

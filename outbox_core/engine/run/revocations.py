@@ -1,8 +1,11 @@
 """Apply the revocations that found no task, because its transaction had not committed.
 
-A call is marked if it is stored in an application's transaction. A worker reads the revocations of such a call when it
-claims it, unless its last poll has shown that nothing was revoked since the call was made. So a revocation must not
-return before the call can be marked as revoked, or before the workers' polls have seen the revocation.
+For example, process A calls `send_invoice` in a transaction, and process B revokes the call's id before A commits. B
+finds no call, and only the revocation is stored. The call has the flag `in_transaction`, so the worker that claims it
+reads its revocations, unless the worker's last poll has shown that nothing was revoked since the call was made.
+
+That poll may be older than the revocation. B must therefore not return until it can mark the call as revoked, or until
+the workers' polls have seen the revocation.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ _COMMIT_CHECK_S = 0.05
 
 
 def applies(revoked_at: datetime | None, called_at: datetime | None) -> bool:
-    """Return whether a remembered revocation applies to a call. It spares a later call with the same id."""
+    """Return whether a stored revocation applies to a call. It does not apply to a later call with the same id."""
     return revoked_at is not None and called_at is not None and revoked_at >= called_at
 
 
@@ -39,7 +42,7 @@ def jobs_to_check(jobs: Sequence[Job], last_revoked_at: datetime | None) -> list
 
 
 def apply_revocations(effects: EffectWriter, jobs: Sequence[Job]) -> None:
-    """Mark the jobs whose ids have been revoked since they were called."""
+    """Mark jobs as revoked if their ids have been revoked since the calls were made."""
     times = effects.revocation_times([job.effect.effect_id for job in jobs])
     for job in jobs:
         effect = job.effect

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def is_paused(effect: Effect, handler: EngineTask | None, pauses: frozenset[Scope]) -> bool:
-    """Return whether a pause holds a task. The handler gives its full name, and the name of the default queue."""
+    """Return whether a pause applies to a call. The handler supplies the full names of its task and its queue."""
     selecting = [scope for scope in pauses if scope.kind in {PauseKind.PATTERN, PauseKind.QUEUE}]
     if selecting:
         name, queue = handler.name_and_queue(effect.queue) if handler else (effect.name, broker_queue(effect.queue))
@@ -32,7 +32,7 @@ def is_paused(effect: Effect, handler: EngineTask | None, pauses: frozenset[Scop
 
 
 def drop_reason(effect: Effect, now: datetime) -> DropReason | None:
-    """Return why a call must not run, without decoding its arguments."""
+    """Return why a call must not run (it is revoked or expired), or None. Its arguments are not decoded."""
     call = cast("StoredCall", effect.call)
     if call.revoked:
         return DropReason.REVOKED
@@ -45,12 +45,12 @@ def drop_reason(effect: Effect, now: datetime) -> DropReason | None:
 
 
 def has_expired(call: StoredCall, expires: datetime | None, now: datetime) -> bool:
-    """Return whether a call is too late to start. One with steps has started, and must be able to finish."""
+    """Return whether a call is too late to start. A call with stored steps has started, and so never expires."""
     return expires is not None and expires <= now and not (call.workflow and call.workflow.steps)
 
 
 def is_stored_call_expired(effect: StoredEffect, now: datetime) -> bool:
-    """Return `has_expired` for a stored effect, which may be damaged or not be a task."""
+    """Return whether a stored effect has expired, like `has_expired`. It may be damaged, or not be a task's call."""
     if effect.created_at is None or effect.steps:
         return False
     with suppress(TypeError, ValueError, OverflowError):

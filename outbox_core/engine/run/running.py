@@ -1,4 +1,4 @@
-"""What the runs of tasks, bots and projectors share: their context, time limits and failures."""
+"""Provide the context, time limits and handling of failures that the runs of every kind of work share."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class CheckedTransaction:
 
 current_tenant: ContextVar[str] = ContextVar("outbox_tenant", default=DEFAULT_TENANT)
 current_transaction: ContextVar[object] = ContextVar("outbox_transaction", default=None)
-"""An OutboxTransaction, a list that holds a caller's session, or None."""
+"""The current transaction: an OutboxTransaction, a list that contains a caller's session, or None."""
 
 current_launch: ContextVar[Effect | None] = ContextVar("outbox_launch", default=None)
 """The effect of the running bot."""
@@ -88,7 +88,7 @@ def acting_for(tenant_id: str) -> AbstractContextManager[None]:
 
 @contextmanager
 def attempt(runtime: EngineRuntime, effect: Effect, name: str, *not_failures: type[Exception]) -> Iterator[None]:
-    """Enter the host's per-run scope, and log a failure inside it so that error trackers see the run's context."""
+    """Enter the application's scope for one run, and log a failure inside it so error trackers see the context."""
     with runtime.scope(name, effect.effect_id):
         try:
             yield
@@ -156,10 +156,11 @@ def _safe_str(error: BaseException) -> str:
 
 
 def contended(runtime: EngineRuntime, effect: Effect, now: datetime, error: Exception) -> Postponed:
-    """Postpone an effect by a random 0.2 to 2 s, so that conflicting transactions do not collide again.
+    """Return the outcome for an effect whose transaction was aborted, which postpones it by a random 0.2 to 2 s.
 
-    The delay grows to a tenth of the time already waited, up to a minute. A bot that always aborts its own transaction
-    looks like contention, and must not keep a worker busy.
+    The delay is random so that conflicting transactions do not collide again. It grows to a tenth of the time already
+    waited, up to a minute. A bot that always aborts its own transaction looks like contention, and must not keep a
+    worker busy.
     """
     fraction = (runtime.entropy.jitter() - _JITTER_LOW) / _JITTER_WIDTH
     delay = timedelta(seconds=_MIN_DELAY_S + fraction * (_MAX_DELAY_S - _MIN_DELAY_S))
@@ -168,9 +169,9 @@ def contended(runtime: EngineRuntime, effect: Effect, now: datetime, error: Exce
 
 
 def report_unknown(runtime: EngineRuntime, effect: Effect, outcome: PassedOver, now: datetime) -> None:
-    """Log an effect that this worker cannot handle, and raise an alarm if it is older than UNKNOWN_KIND_ALARM.
+    """Log an effect that this worker has no code for, and raise an alarm if it is older than UNKNOWN_KIND_ALARM.
 
-    Each process logs each cause at most once an hour. The alarm stays active while effects are being passed over.
+    Each process logs each cause at most once an hour. The alarm is active for as long as workers meet effects like it.
     """
     waited = now - effect.created_at
     if waited <= runtime.limits.unknown_kind_alarm:

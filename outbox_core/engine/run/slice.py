@@ -1,4 +1,7 @@
-"""Claim, run and settle one tenant's due effects in the calling thread, for local mode and `Outbox.run_slice`."""
+"""Claim, run and settle one tenant's due effects in the calling thread, for local mode and `Outbox.run_slice`.
+
+A slice is one call of `run_slice`. It does in sequence what a worker's dispatcher does in several threads.
+"""
 
 from __future__ import annotations
 
@@ -33,12 +36,14 @@ _log = logging.getLogger("outbox.slice")
 
 @dataclass(slots=True)
 class SliceReport:
-    """Counts of a slice's claimed, settled and fenced-out effects. `more` is true if others are still due."""
+    """The counts of a slice's effects."""
 
     claimed: int = 0
     settled: int = 0
     fenced_out: int = 0
+    """How many outcomes were refused, because the slice had lost its claim of the effect."""
     more: bool = False
+    """Whether further effects may be due."""
 
 
 def run_slice(
@@ -47,7 +52,7 @@ def run_slice(
     """Run a tenant's due effects for about SLICE_TIME. Returns None if the tenant is paused.
 
     Expired leases are reclaimed first (E28). Raises TransientError if the store is unavailable; claimed effects are
-    then released or left to expire. A queue with a limit needs `admission`.
+    then released, or their leases expire. A queue with a limit needs `admission`.
     """
     pauses = store.pauses()
     if holds_tenant(pauses):
@@ -139,13 +144,13 @@ def _write_unlocked_outcomes(held: HeldJobs) -> None:
 
 
 def _patiently(runtime: EngineRuntime, write: Callable[[], None]) -> None:
-    """Retry for one lease. If the write were given up, its effects would each use an attempt."""
+    """Retry a write for the duration of one lease. If it were given up, each of its effects would use an attempt."""
     deadline = runtime.clock.monotonic() + runtime.limits.effect_lease.total_seconds()
     retry_transient(runtime.clock, deadline, write, retry_denied=True)
 
 
 class _Upkeep(Heartbeat):
-    """While a job runs, renews its lease, releases the jobs that wait too long, and stores earlier outcomes."""
+    """The thread that renews a running job's lease, releases jobs that wait too long, and stores earlier outcomes."""
 
     def __init__(self, held: HeldJobs, runtime: EngineRuntime) -> None:
         self._held = held
