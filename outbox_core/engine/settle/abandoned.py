@@ -1,4 +1,8 @@
-"""Look for abandoned MongoDB transactions when another worker has stopped reporting."""
+"""Abort the MongoDB transactions of workers that have stopped reporting.
+
+If worker A dies during a transaction, MongoDB keeps its locks for up to 90 s, and no other worker can reclaim the
+locked effects. Worker B therefore searches for such transactions when A disappears from its list of live workers.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,15 @@ _log = logging.getLogger("outbox.dispatcher")
 
 _GAP_S = 2.0
 _SEARCHES = 3 + round((SILENT_AFTER - PEER_FOR).total_seconds() / _GAP_S)
-"""Some transactions are kept until SILENT_AFTER. One that is running a command at one search is idle at a later one."""
+"""How many searches follow a worker's disappearance.
+
+Some transactions may be aborted only after SILENT_AFTER. A search also misses a transaction that is running a command,
+and finds it once it is idle.
+"""
 
 
 class AbandonedTransactions:
-    """It searches once at the start, and otherwise sends no command while every other worker reports."""
+    """The loop that searches for abandoned transactions: once at startup, and then only when a worker disappears."""
 
     def __init__(self, finder: WorkFinder, peers: Peers) -> None:
         self._finder = finder

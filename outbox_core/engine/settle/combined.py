@@ -1,7 +1,7 @@
-"""Write a few outcomes, their follow-on tasks and the steps that they end in one command, before the commit.
+"""Write a few outcomes, their follow-on tasks and the steps that they end with one command in a transaction.
 
-That command assumes that no task is revoked, lost or stored already. Otherwise its transaction is aborted, and
-`OutcomeWriter` handles those cases with a command for each write.
+This is a fast path. It assumes that no task is revoked or stored already, and that no claim is lost. If an assumption
+is wrong, the transaction is aborted, and `OutcomeWriter` starts again with a command for each write.
 """
 
 from __future__ import annotations
@@ -30,23 +30,26 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.resuming import Resumption
 
 StartReading: TypeAlias = "Callable[[Callable[[], Any]], Callable[[], Any]]"
-"""Given a read, returns a function that gives its result. A worker makes the read meanwhile."""
+"""Starts a read, and returns a function that gives its result. In a worker, the read runs in the background."""
 
 _MAX_CALLS = 16
-"""The command stores calls by upserts. Beyond this many, those cost the server more than the commands that it saves."""
+"""The most calls in one command. It stores them by upserts, which beyond this cost more than the commands saved."""
 
 
 class Committed(NamedTuple):
-    """The calls that were stored with outcomes, the checks of chords among them, and the resumed callers."""
+    """What a transaction has stored together with a group of outcomes."""
 
     calls: Sequence[NewTask]
+    """The follow-on calls."""
     checks: Mapping[tuple[str, str], NewTask]
+    """The calls that check whether a chord has ended, by the ids of the tenant and the chord."""
     stored: Enqueued
     resumptions: Sequence[Resumption] = ()
+    """The tasks that waited in `step.call`, and that the outcomes have resumed."""
 
 
 class CombinedCommit:
-    """One attempt for a group of outcomes."""
+    """One attempt to store a group of outcomes with the combined command."""
 
     def __init__(self, effects: EffectWriter, finished: Sequence[Finished]) -> None:
         self._effects = effects
@@ -58,7 +61,7 @@ class CombinedCommit:
         self._inserted = without_needless_checks(self._calls)
 
     def is_possible(self) -> bool:
-        """Return whether the calls only have to be inserted, as far as is known without a read."""
+        """Return whether the command can be tried: the calls are few and, as far as is known, only need inserting."""
         calls = [call for one in self._finished if (call := one.job.effect.call)]
         if len(self._inserted) > _MAX_CALLS or any(call.revoked or call.continues for call in calls):
             return False
@@ -69,7 +72,7 @@ class CombinedCommit:
     def commit(
         self, transaction: Transaction, claims: Claims, starting: Starting, start_reading: StartReading
     ) -> Committed | None:
-        """Commit the transaction, or return None if it must be aborted."""
+        """Write the outcomes and commit. Returns None if an assumption was wrong, and the caller must then abort."""
         effects = self._effects
         may_be_revoked = [call for call in self._inserted if call.revocation_keys()]
         revocations: Callable[[], Mapping[str, datetime]] = dict

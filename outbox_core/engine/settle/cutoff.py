@@ -1,4 +1,8 @@
-"""With END_UNRENEWED_RUNS, end the limited and ordered runs whose leases cannot be renewed."""
+"""End the limited and ordered runs whose leases cannot be renewed, if END_UNRENEWED_RUNS is set.
+
+Suppose that worker A loses its connection to MongoDB while it runs `export`, which has a concurrency of 1. Worker B
+reclaims the effect when the lease expires, and runs it. To keep the two runs from overlapping, A ends its run first.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +26,14 @@ _log = logging.getLogger("outbox.dispatcher")
 
 _CHECK_S = 0.25
 _RECORD_S = 3_600.0
-"""The record is repeated, because the worker's document expires during a very long outage."""
+"""The time between calls of `record`. It is repeated because a worker's document expires during a very long outage."""
 
 
 class Cutoff:
-    """Ends such a run a sixth of a lease before its lease does. The thread that decides this never calls the store.
+    """The loops that end a limited or ordered run when only a sixth of its lease remains.
 
-    The worker records beforehand that it does so, because another worker reclaims the effect while it is still cut off.
+    The thread that ends runs never calls the store, so an outage cannot block it. Reclaiming an ended run should use no
+    attempt, but by then this worker cannot tell the others. So it records in advance which runs it ends.
     """
 
     def __init__(self, leases: LeaseStore, runtime: EngineRuntime, held: HeldJobs, pool: Pool) -> None:
@@ -41,7 +46,7 @@ class Cutoff:
         self.loops = [Loop("recording END_UNRENEWED_RUNS", self.record), Loop("ending unrenewed runs", self.step)]
 
     def record(self) -> float:
-        """Record which runs this worker ends, and return the seconds until that is repeated."""
+        """Record which runs this worker ends, and return the seconds until the next record."""
         try:
             self._leases.record_ends(self._runtime.worker, self._ends)
         except AccessDeniedError as error:
@@ -49,7 +54,7 @@ class Cutoff:
         return _RECORD_S
 
     def step(self) -> float:
-        """End the runs whose leases are about to, and return the seconds until the next step."""
+        """End the runs whose leases are about to expire, and return the seconds until the next step."""
         runtime = self._runtime
         soon = runtime.clock.monotonic() + runtime.limits.effect_lease.total_seconds() / 6
         running = self._held.running()
@@ -69,7 +74,7 @@ class Cutoff:
 
 
 def _lease_ends(job: Job) -> float:
-    """A transactional run extends its own lease, and does not begin unless that succeeds."""
+    """Return when a job's lease expires. A transactional run extends its own, and begins only if that succeeds."""
     if job.transaction_limit is None:
         return job.lease_ends
     return max(job.lease_ends, job.started_at + (job.transaction_limit + TRANSACTIONAL_MARGIN).total_seconds())

@@ -1,4 +1,12 @@
-"""The jobs that one worker holds: their leases, their release, and their outcomes until those are stored."""
+"""Track the jobs of one worker, from their claim until their outcome is stored or they are released.
+
+A job is an effect that this worker has claimed. It waits for a process (`add`), runs (`start`), and is finished
+(`finish`) until its outcome is stored. A job that is given up (`give_up`) is released instead: its effect becomes
+pending again without using an attempt. The leases of running and finished jobs are renewed. A waiting job needs no
+renewal, because it is given up unless it starts soon.
+
+All of this state is in memory. If the worker dies, its leases expire and `recovery.py` takes over.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +48,10 @@ if TYPE_CHECKING:
 _DROPPED_BEFORE_THE_RUN = (DropReason.EXPIRED, DropReason.LABEL_SPENT, DropReason.CARD_GONE)
 
 _MAX_WITHOUT_OUTCOME = 1_000
+"""How many runs that ended without an outcome are remembered, so that `compare` does not report them as unstarted."""
 
 _OUTCOME_GRACE_S = 0.5
-"""A new outcome is not renewed for this long, in which it is usually stored."""
+"""How long the lease of a newly finished job goes without renewal. Its outcome is usually stored within this time."""
 
 _SLOWDOWN_AGE_S = 0.05
 """How long a decision about slowing claims is reused, because it reads every unwritten outcome."""
@@ -52,16 +61,18 @@ class ClaimStatus(Enum):
     """What a worker knows of an effect that is claimed in its name."""
 
     HELD = auto()
+    """The job is waiting, running or being released, or its outcome is still to be stored."""
     RAN = auto()
-    """It was started, and nothing is left to write, as after an unclear commit."""
+    """The job was started, but there is nothing to write, for example because the response to its commit was lost."""
     UNSTARTED = auto()
+    """The worker has no record of the job."""
 
 
 class HeldJobs:
-    """Each job is waiting, running, finished or being released. Thread-safe.
+    """A worker's jobs, each of which is waiting, running, finished or being released. Thread-safe.
 
     `add`, `start`, `finish` and `give_up` never use the store, so a worker's event loop can call them. The methods that
-    do raise TransientError, and can be called again. They pass `on_unused` each limited job that never began, once.
+    use the store may raise TransientError, and can then be called again.
     """
 
     def __init__(
@@ -76,23 +87,28 @@ class HeldJobs:
         self.writer = OutcomeWriter(stores, runtime, effects_of)
         self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
         self._waiting: dict[Job, float] = {}
+        """The waiting jobs, each with the monotonic time by which it must start."""
         self._running: dict[Job, None] = {}
         self.outcomes: WriteQueue[Finished] = WriteQueue("storing outcomes", runtime.clock, self._store_outcomes)
         self.releases: WriteQueue[Job] = WriteQueue("releasing work", runtime.clock, self._store_releases)
         self._slowdown = Slowdown()
         self._slowdown_until = -math.inf
         self._ended: dict[Job, Finished | None] = {}
+        """The jobs that have run and are not known to be settled, each with its outcome if it has one."""
         self._abandoned: dict[Held, float] = {}
+        """The claims that `compare` has reported as unstarted, and when. `add` ignores them."""
         self._renew_at: dict[Job, float] = {}
         self._marked: set[str] = set()
+        """The tenants for which `mark_shutdown` has written its record."""
         self._unused: dict[Job, None] = {}
         self.on_unused: Callable[[Sequence[Job]], None] = lambda _: None
+        """Receives each job under a limit whose task was never called, once, so that its permit can be refunded."""
         self.on_added: Callable[[], None] = lambda: None
         self.released = 0
         self.stalled: Collection[Job] = ()
-        """The running jobs that cannot go on, whose leases are not renewed."""
+        """The running jobs that cannot make progress. Their leases are not renewed, so others can reclaim them."""
         self.are_outcomes_stalled = False
-        """Whether the thread that stores outcomes is blocked, so that their leases are not renewed."""
+        """Whether the thread that stores outcomes is blocked. The leases of finished jobs are then not renewed."""
 
     @property
     def unfinished(self) -> int:
@@ -129,7 +145,7 @@ class HeldJobs:
             return job in self._running or job in self._ended
 
     def has_suspect(self) -> bool:
-        """Return whether an unfinished job has had its lease expire twice."""
+        """Return whether a waiting or running job may be what kills its workers; see `Effect.expired_twice`."""
         with self._lock:
             return any(job.effect.expired_twice for job in (*self._waiting, *self._running))
 
@@ -154,7 +170,7 @@ class HeldJobs:
             return waiting + [job for job in self._running if job.started_at <= moment]
 
     def add(self, jobs: Iterable[Job]) -> None:
-        """Hold newly claimed jobs. Each is released unless it starts within SLICE_TIME."""
+        """Add newly claimed jobs as waiting. Each is released unless it starts within SLICE_TIME."""
         limits = self._runtime.limits
         start_by = self._runtime.clock.monotonic() + limits.slice_time.total_seconds()
         with self._lock:
@@ -164,7 +180,10 @@ class HeldJobs:
         self.on_added()
 
     def join(self, jobs: Sequence[Job]) -> list[Job]:
-        """Make the waiting jobs of a batch the `others` of the first, and return that one unless none still waits."""
+        """Combine the jobs that still wait into one batch, and return a list of its first job, or an empty list.
+
+        The remaining jobs become the `others` of the first, and are tracked only through it.
+        """
         with self._lock:
             waiting = [job for job in jobs if job in self._waiting]
             for job in waiting[1:]:
@@ -174,9 +193,9 @@ class HeldJobs:
         return waiting[:1]
 
     def compare(self, claimed: Iterable[Held]) -> dict[Held, ClaimStatus]:
-        """Return the standing of effects that are claimed in this worker's name.
+        """Return what this worker knows of each effect that MongoDB shows as claimed in its name.
 
-        The unstarted ones can then be released: if their claim is still on its way to `add`, they will not start.
+        The caller can safely release the unstarted ones: if their claim reaches `add` later, it is ignored.
         """
         now = self._runtime.clock.monotonic()
         with self._lock:
@@ -224,7 +243,7 @@ class HeldJobs:
             return True
 
     def skip(self, job: Job, result: Result) -> None:
-        """Finish a waiting job that must not run."""
+        """Finish a waiting job with the given result, without running it."""
         if self.start(job):
             self.note_unused(job)
             self.finish(job, result)
@@ -236,13 +255,13 @@ class HeldJobs:
                 self._unused[job] = None
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
-        """Keep a running job's outcome for `write_outcomes`, and return how it will be settled."""
+        """Queue a running job's outcome for writing, and return its settlement, or None if it has none."""
         finished = self.take_result(job, result)
         self.outcomes.add([outcome_write(self._runtime, one) for one in finished])
         return finished[0].settlement if finished else None
 
     def take_result(self, job: Job, result: Result) -> list[Finished]:
-        """Stop holding a running job, and return what must be written for it and the others of its batch."""
+        """Mark a running job as ended, and return what must be written for it and the other jobs of its batch."""
         runtime = self._runtime
         with self._lock:
             if not self._forget(job):
@@ -261,6 +280,7 @@ class HeldJobs:
         ]
 
     def _finished_as(self, job: Job, result: Result) -> Finished | None:
+        """Turn one job's result into its settlement and follow-on calls. Returns None if it has no outcome."""
         runtime = self._runtime
         job.result.has_steps = result.has_steps  # A pool process has set it on its own copy of the job.
         if result.lost:
@@ -295,6 +315,7 @@ class HeldJobs:
         return finished
 
     def _forget(self, job: Job) -> bool:
+        """Remove a job from the running ones, and return whether it was among them."""
         with self._lock:
             self._renew_at.pop(job, None)
             held = job in self._running
@@ -302,7 +323,7 @@ class HeldJobs:
             return held
 
     def give_up(self, jobs: Iterable[Job]) -> None:
-        """Queue jobs for `release`, which uses no attempt. They must not be running any more."""
+        """Queue jobs for `release`, which uses no attempt. A job that had started must have stopped running."""
         with self._lock:
             for job in jobs:
                 if self._waiting.pop(job, None) is not None:
@@ -313,7 +334,7 @@ class HeldJobs:
                     self.releases.add([_release_write(job)])
 
     def give_up_if_waiting(self, job: Job) -> bool:
-        """Give up a job unless it has started, and return whether it was."""
+        """Give up a job unless it has started, and return whether it was given up."""
         with self._lock:
             waiting = job in self._waiting
             if waiting:
@@ -351,7 +372,7 @@ class HeldJobs:
             return []
         held = list(map(_held, _members(jobs.values())))
         renewal = self.writer.effects_of(jobs.values()).renew_claims(held, limits.effect_lease)
-        # A batch goes on while its claim holds any of its calls.
+        # A batch continues as long as any of its calls still has its claim.
         lost = [job for job in jobs.values() if renewal.lost.issuperset(map(_held, job.members))]
         answered = renewal.renewed | renewal.lost
         renewed = [job for job in jobs.values() if answered.issuperset(map(_held, job.members)) and job not in lost]
@@ -361,11 +382,15 @@ class HeldJobs:
                 if job in self._renew_at:
                     self._renew_at[job] = sent_at + limits.renew_interval.total_seconds()
             lost = [job for job in lost if self._renew_at.pop(job, None) is not None]
-        # A transactional job may have committed, and otherwise cannot commit.
+        # A transactional job is not reported: either it has committed, or the fence will refuse its commit.
         return [job for job in lost if job.transaction_limit is None]
 
     def _to_renew(self, now: float) -> list[Job]:
-        """Once a lease is due, those that are halfway there join it, so that the writes do not grow with the jobs."""
+        """Return the running jobs whose leases are to be renewed.
+
+        Once one renewal is due, those that are due within half an interval are made with it. The number of writes then
+        does not grow with the number of jobs.
+        """
         soon = now + self._runtime.limits.renew_interval.total_seconds() / 2
         with self._lock:
             due = [job for job, renew_at in self._renew_at.items() if renew_at <= now and job not in self.stalled]
@@ -375,9 +400,10 @@ class HeldJobs:
         return due + [job for job in early if job.transaction_limit is None and job not in self.stalled]
 
     def take_reclaimed(self, overdue: Collection[Held], read_at: float) -> list[Job]:
-        """Return each stalled job once, when its lease has ended but is not among those that are `overdue`.
+        """Return the stalled jobs that another worker has reclaimed. Each is returned only once.
 
-        A transactional job is left out, because it extends its own lease, and cannot commit without its claim.
+        `overdue` has all the overdue leases at `read_at`. An expired lease that is not among them has been reclaimed. A
+        transactional job is omitted, because it extends its own lease, and cannot commit without its claim.
         """
         with self._lock:
             ended = [job for job in self.stalled if job.lease_ends < read_at and job.transaction_limit is None]
@@ -385,7 +411,10 @@ class HeldJobs:
             return [job for job in lost if self._renew_at.pop(job, None) is not None]
 
     def finished_to_renew(self) -> list[Finished]:
-        """Like `_to_renew`, for unwritten outcomes. A renewal would conflict with the one that is being written."""
+        """Return the finished jobs whose leases are to be renewed, grouped as in `_to_renew`.
+
+        An outcome that is being written is omitted, because a renewal would conflict with its write.
+        """
         if self.are_outcomes_stalled:
             return []
         now = self._runtime.clock.monotonic()
@@ -394,7 +423,7 @@ class HeldJobs:
         return finished if any(one.renew_at <= now for one in finished) else []
 
     def renew_finished(self) -> None:
-        """Renew the leases of unwritten outcomes that are due for it, in a write that no running job shares (E60)."""
+        """Renew the finished jobs' leases that are due, in a write that no running job shares (E60)."""
         limits = self._runtime.limits
         sent_at = self._runtime.clock.monotonic()
         finished = {_held(one.job): one for one in self.finished_to_renew()}
@@ -408,7 +437,7 @@ class HeldJobs:
             finished[held].renew_at = math.inf
 
     def mark_shutdown(self) -> None:
-        """Record that the running jobs' worker was asked to stop, so that they use no attempt if it is killed."""
+        """Record that this worker was asked to stop, so that its running jobs use no attempt if it is then killed."""
         for tenant_id in sorted({job.effect.tenant_id for job in self.running()} - self._marked):
             self._stores(tenant_id).effects.mark_shutdown(self._runtime.worker)
             self._marked.add(tenant_id)
@@ -425,7 +454,10 @@ class HeldJobs:
                 self._ended.pop(one.job, None)
 
     def flush(self) -> None:
-        """Store the outcomes and the releases, when no other thread does. Outcomes that remain keep their leases."""
+        """Store the outcomes and the releases, for a caller that has no threads to do so.
+
+        If an outcome meets a write conflict, the leases of the unwritten outcomes are renewed as needed.
+        """
         try:
             self.write_outcomes()
         except WriteConflictError:
@@ -435,7 +467,7 @@ class HeldJobs:
             self.release()
 
     def report_unused(self) -> None:
-        """Pass `on_unused` the jobs that have been noted since the last call."""
+        """Call `on_unused` with the jobs that `note_unused` has recorded since the last report."""
         with self._lock:
             jobs = [job for job in self._unused if job not in self._running]  # Its result may note it again.
             for job in jobs:

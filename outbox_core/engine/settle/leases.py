@@ -1,4 +1,4 @@
-"""The threads that renew a worker's leases, release the jobs that do not start, and reclaim expired effects."""
+"""Run the threads that renew a worker's leases, release the jobs that do not start, and reclaim expired effects."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Leases:
-    """Each activity has its own thread, so that no other write can delay a renewal."""
+    """The loops that maintain a worker's leases. Each has a thread, so that no other write can delay a renewal."""
 
     def __init__(
         self, store: EngineStore, runtime: EngineRuntime, held: HeldJobs, pool: Pool, on_reclaimed: Callable[[], None]
@@ -39,6 +39,7 @@ class Leases:
             self.loops += Cutoff(store.maintenance.leases, runtime, held, pool).loops
 
     def _renew(self) -> float:
+        """Renew the running jobs' leases, cancel the jobs whose claims are lost, and wake the loops that have work."""
         is_stopping = self._pool.is_stopping()
         if self._held.give_up_waiting(only_late=not is_stopping) and not is_stopping:
             self._pool.note_released()

@@ -1,4 +1,33 @@
-"""End the claims that nobody renews: those of lost workers, and any in this worker's name that it does not hold."""
+"""Make the effects of a dead worker pending again, once their leases have expired.
+
+There is no coordinator: every worker runs a `Recovery`, which checks the leases of all workers. With the default
+settings, a lease lasts 30 s and is renewed every 10 s. Suppose that worker A is killed while it runs `send_invoice`:
+
+1. At 0 s, A renews the lease for the last time. The effect remains `claimed`, with A's `claim_id`.
+2. From 15 s, the lease is overdue, which means that less than half of it remains. Worker B reads the overdue leases at
+   least every 5 s, and so notices it by 20 s.
+3. B cannot tell yet whether A is dead, or MongoDB has been refusing everyone's writes. So every 2 s it reads the leases
+   again and makes a small test write. Six writes in a row, a "series", show that A could have renewed for 10 s. An
+   error restarts the series, so after an outage every live worker has time to renew.
+4. At 30 s the lease expires, by MongoDB's clock, and B reclaims the effect at its next check. One update makes the
+   effect `pending` at its original due time, clears `claim_id`, adds 1 to `attempts`, and records the reclaim in
+   `history`. It also sets `runs_alone`, so that the effect is next claimed by itself. The update matches only an
+   expired lease, so it is harmless if worker C makes it too (E28).
+5. Any worker claims the effect under a new `claim_id`, and runs `send_invoice` again. A task that has used
+   MAX_EFFECT_ATTEMPTS fails instead, so that it cannot kill workers forever.
+
+The reclaim uses no attempt if A had been asked to stop (`HeldJobs.mark_shutdown`), if the call ran in a batch with
+others, or, a limited number of times, if A ends the runs whose leases it cannot renew (`cutoff.py`).
+
+If A was only frozen or disconnected, it may still finish the run. Until step 4, its renewals and its outcome are
+accepted, even if the lease has expired. After step 4 they match nothing, because their filter has the old `claim_id`.
+When a renewal shows that the claim is lost, A ends the run if its pool can. If the run finishes anyway, A logs a
+warning and discards the late outcome with its follow-on tasks (`writer.py`). The task may thus run twice, but only one
+outcome is stored.
+
+If only a process of A's pool dies, no lease has to expire. A stores the outcome `Crashed` at once, which uses an
+attempt and makes the effect pending. The transactions that a dead worker leaves open are aborted by `abandoned.py`.
+"""
 
 from __future__ import annotations
 
@@ -31,15 +60,17 @@ _MIN_GAPS = 5
 
 
 class Recovery:
-    """Reads the overdue leases, which have missed a renewal, and reclaims them when they have expired.
+    """The loop that reads the overdue leases, and reclaims those that have expired.
 
-    A lease may be overdue only because MongoDB accepted no writes. So it is reclaimed only if it has stayed overdue
-    through an unbroken series of this worker's own writes that spans a renewal interval. A killed worker's lease is
-    overdue early enough for that series to be complete when it expires. Without overdue leases, nothing is written.
+    A lease is reclaimed only if it has been overdue throughout a series of this worker's test writes that spans a
+    renewal interval. Without overdue leases, nothing is written.
 
-    A worker never reclaims what it holds itself, because it is still trying to renew, settle or release that. Nor
-    does it reclaim while it is stalled. The cause may stall the other workers too, so once it has gone, they get a
-    whole series in which to renew.
+    An overdue lease may also be in this worker's own name. If the worker still has the job, it does not reclaim it,
+    because it is trying to renew, settle or release it. If the job never started, for example because the response to
+    the claim was lost, the effect is released at once, which uses no attempt.
+
+    A worker reclaims nothing while it is stalled, for example by a blocked log. The same cause may stall the other
+    workers, so once it has gone, they get a whole series in which to renew.
     """
 
     def __init__(
@@ -51,19 +82,20 @@ class Recovery:
         self._held = held
         self._on_reclaimed = on_reclaimed
         self.on_lost: Callable[[Job], None] = lambda _: None
-        """Called once for a stalled job that another worker has reclaimed. No renewal would find that out."""
+        """Called once for a stalled job that another worker has reclaimed. Its lease is not being renewed."""
         self.may_reclaim: Callable[[Sequence[Lease]], bool] = lambda _: True
-        """Called after each write with the leases that are due, if any. A refusal ends every series."""
+        """Called after each test write with the leases to reclaim, if any. Returning False restarts every series."""
         interval_s = runtime.limits.renew_interval.total_seconds()
         self._idle_s = min(_IDLE_S, interval_s / 2)
         self._gaps = max(_MIN_GAPS, math.ceil(interval_s / _MAX_GAP_S))
         self._gap_s = interval_s / self._gaps
         self._writes: dict[Held, int] = {}
+        """For each overdue lease, the number of test writes in its series so far."""
         self._step_at = -math.inf
         self.loop = Loop("reclaiming expired leases", self.step)
 
     def step(self) -> float:
-        """Look at the leases if it is time, and return the seconds until the next step."""
+        """Check the leases if a check is due, and return the seconds until the next step."""
         runtime = self._runtime
         if runtime.stopping():
             return self._idle_s
@@ -79,8 +111,9 @@ class Recovery:
         return max(0.0, self._step_at - runtime.clock.monotonic())
 
     def _recover(self) -> None:
+        """Read the overdue leases, make one test write, and reclaim or release the effects that qualify."""
         runtime = self._runtime
-        earlier, self._writes = self._writes, {}  # An error ends every series.
+        earlier, self._writes = self._writes, {}  # An error restarts every series.
         read_at = runtime.clock.monotonic()
         leases = self._leases.overdue(runtime.limits.effect_lease / 2)
         if len(leases) < MAX_OVERDUE:
@@ -105,6 +138,7 @@ class Recovery:
             self._release(unstarted)
 
     def _release(self, leases: Sequence[Lease]) -> None:
+        """Release effects that are claimed in this worker's name, but that it never started."""
         by_claim = defaultdict(list)
         for lease in leases:
             by_claim[lease.claim_id].append(lease)
@@ -126,7 +160,7 @@ class Recovery:
         for start in range(0, len(leases), size):
             group = leases[start : start + size]
             self._effects_of(group).reclaim(only=[lease.effect_id for lease in group])
-            self._on_reclaimed()  # The count leaves out what a first, timed-out write has reclaimed.
+            self._on_reclaimed()  # Even for a count of 0, which omits what a timed-out first write has reclaimed.
         for lease in leases:
             if lease.worker == self._runtime.worker:
                 _log.warning(

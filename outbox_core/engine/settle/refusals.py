@@ -18,9 +18,10 @@ REFUSALS = (InvalidInputError, UnstorableRowError, TooLargeForCacheError, Unicod
 
 
 def fail_refused(runtime: EngineRuntime, finished: Finished, error: Exception) -> bool:
-    """Replace a refused outcome by a failure, and return whether there is anything new to write.
+    """Replace an outcome that MongoDB has refused with a failure, and return whether there is anything new to write.
 
-    If the failure is refused too, its calls are dropped one by one. Those that report to chords are kept longest.
+    If the failure is refused too, each further call of this function drops one of its follow-on calls. The calls that
+    report to chords are dropped last.
     """
     if finished.written or (finished.is_refused and not finished.follow_ons):
         return False

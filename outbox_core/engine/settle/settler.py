@@ -26,16 +26,18 @@ _RELAXED_INTERVALS = 4
 
 
 class _Crash(NamedTuple):
-    """A crashed job. Claims wait until its outcome is `stored`, or the monotonic clock reaches the `deadline`."""
+    """A job whose process has died. Claims wait for its outcome to be stored, but only until `deadline`."""
 
     stored: threading.Event
     deadline: float
 
 
 class Settler:
-    """Leaves a gap between writes, so that outcomes share them. There is none if other work waits for one (E50).
+    """The loops that store a worker's outcomes.
 
-    A second thread writes the outcomes that are large or have failed alone, so that they delay no others (E59).
+    The first loop pauses between writes, so that several outcomes share one. It does not pause if other work waits for
+    an outcome (E50). The second loop writes the outcomes that are large or have failed alone, so that they delay no
+    others (E59).
     """
 
     def __init__(self, held: HeldJobs, runtime: EngineRuntime, pool: Pool) -> None:
@@ -47,7 +49,7 @@ class Settler:
         self._gap_s: float | None = None
         """The time between the previous write and the next, or None if no write has been requested."""
         self._continue_at = math.inf
-        """When to continue with the groups that the previous write has left."""
+        """When to try the groups that the previous write did not store."""
         self._crashes: dict[Job, _Crash] = {}
         held.writer.time_limit = self._time_limit
         held.writer.start_reading = start_reading
@@ -56,7 +58,7 @@ class Settler:
         self.loops = [self.loop, self._singles]
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
-        """Take the result of a running job, and return how it will be settled. Never blocks."""
+        """Queue a job's outcome, schedule its write, and return its settlement if it has one. Never blocks."""
         has_crashed = isinstance(result.outcome, Crashed)
         if has_crashed:  # Its process is free as soon as the job has finished.
             self._crashes[job] = _Crash(threading.Event(), self._runtime.clock.monotonic() + timings.CRASH_WAIT_S)
@@ -79,13 +81,17 @@ class Settler:
         return settlement
 
     def _relaxed_gap_s(self) -> float:
-        """Jobs that were claimed together often end together, so the first outcome waits briefly for the others."""
+        """Return the time between the previous write and that of an outcome for which nothing waits.
+
+        Jobs that were claimed together often end together, so the first outcome waits briefly for the others.
+        """
         gap_s = _RELAXED_INTERVALS * self._interval_s
         if not self._held.unfinished or self._written_at == -math.inf:
             return gap_s
         return max(gap_s, self._runtime.clock.monotonic() + self._interval_s - self._written_at)
 
     def _holds_other_member(self, job: Job) -> bool:
+        """Return whether a waiting or running job of this worker is a member of the same chord."""
         chords = _chords(job)
         return bool(chords) and any(chords & _chords(other) for other in (*self._held.running(), *self._held.waiting()))
 
@@ -100,7 +106,7 @@ class Settler:
             self.loop.wake()
 
     def step(self) -> float:
-        """Write if it is time, and return the seconds until the next step."""
+        """Write the queued outcomes if a write is due, and return the seconds until the next step."""
         now = self._runtime.clock.monotonic()
         due_at = math.inf if self._gap_s is None else self._written_at + self._gap_s
         due_at = min(due_at, self._continue_at)
@@ -128,7 +134,7 @@ class Settler:
         return wait_s
 
     def _time_limit(self, write_s: float) -> AbstractContextManager[None]:
-        """Limit the commands that follow a write, in case one meets a lock. They get longer while MongoDB is slow."""
+        """Return a time limit for the commands after a write, which may meet a lock. A slow write raises it."""
         limit_s = max(LOCK_WAIT_S, timings.AFTER_WRITE_COST * write_s)
         return time_limit(min(limit_s, self._runtime.limits.op_timeout.total_seconds()))
 
@@ -144,7 +150,10 @@ class Settler:
         return bool(self._crashes)
 
     def await_crashes(self) -> None:
-        """Wait briefly for a crash to be stored, so that newer work does not take the process of the crashed task."""
+        """Wait briefly until the outcomes of crashed jobs are stored.
+
+        A crashed task is then pending again before the next claim, so newer work does not get its process.
+        """
         for job, crash in self._crashes.copy().items():
             if not crash.stored.wait(max(0.0, crash.deadline - self._runtime.clock.monotonic())):
                 self._crashes.pop(job, None)

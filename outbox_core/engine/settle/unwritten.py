@@ -1,4 +1,8 @@
-"""What a worker's unwritten outcomes weigh, and which claims they slow."""
+"""Estimate the size of a worker's unwritten outcomes, and decide which claims must wait for them.
+
+Claims are slowed separately for each kind of work, which is one task in one tenant and stored queue. One task whose
+outcomes cannot be written then does not stop the others.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,11 @@ if TYPE_CHECKING:
 
 _MAX_PER_TRANSACTION = 100
 _DOCUMENT_BYTES = 1_000
-"""A document's other fields, and its entries in the indexes."""
+"""The estimated size of a document's small fields and of its entries in the indexes."""
 
 _SLOWING_BYTES = 64_000_000
 _CROWDED_FACTOR = 4
-"""With this many times the outcomes that slow one kind of work, a single late outcome slows its kind."""
+"""Once all unwritten outcomes reach this multiple of the threshold for one kind, a single late one slows its kind."""
 
 _FULL_FACTOR = 16
 _LEAST_CROWDED_COUNT = 2_000
@@ -37,7 +41,7 @@ class Slowdown:
 
     kinds: frozenset[WorkKind] = frozenset()
     is_total: bool = False
-    """Whether it claims nothing at all, which bounds its memory if very many kinds of work are affected."""
+    """Whether the worker claims nothing at all, which bounds its memory if very many kinds of work are affected."""
 
 
 def outcome_write(runtime: EngineRuntime, finished: Finished) -> Write[Finished]:
@@ -80,9 +84,10 @@ def _call_bytes(call: NewTask) -> int:
 
 
 def slowdown(writes: Sequence[Write[Finished]], now: float, limits: Limits) -> Slowdown:
-    """Decide which claims wait, given the unwritten outcomes, oldest first.
+    """Decide which claims must wait, given the unwritten outcomes, oldest first.
 
-    A kind of work waits if it has CLAIM_BATCH of them and one is older than SLICE_TIME, or if they are very large.
+    A kind of work waits if it has CLAIM_BATCH unwritten outcomes and the oldest one's job started more than SLICE_TIME
+    ago, or if its outcomes are very large.
     """
     crowded_count = max(_LEAST_CROWDED_COUNT, _CROWDED_FACTOR * limits.claim_batch)
     crowding = max(len(writes) / crowded_count, _total_bytes(writes) / (_CROWDED_FACTOR * _SLOWING_BYTES))

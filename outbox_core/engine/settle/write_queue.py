@@ -1,7 +1,7 @@
 """Group a worker's writes, and keep one that fails from delaying the others.
 
 A group that fails is split, and its parts are tried in turn with new writes. A write that fails alone waits with its
-own backoff. Those that conflict over the same keys share one, so hundreds of them cost one attempt at a time.
+own backoff. Writes that conflict over the same keys share a backoff, so hundreds of them cost one attempt at a time.
 """
 
 from __future__ import annotations
@@ -25,18 +25,21 @@ _T = TypeVar("_T")
 _log = logging.getLogger("outbox.dispatcher")
 
 MAX_GROUP_BYTES = 2_000_000
-"""A transaction may use about 15% of MongoDB's cache, which is at least 256 MB, and needs several times its size."""
+"""The size of the largest group.
+
+A transaction may use about 15% of MongoDB's cache, which is at least 256 MB, and needs several times its size there.
+"""
 
 _FIRST_BACKOFF_S = 0.025
 _MAX_BACKOFF_S = 2.0
 _RETRY_GAP_S = 0.05
-"""After a retry has failed, the others of its kind of work wait this long. That bounds the cost of all of them."""
+"""After a retry has failed, other retries of its kind of work wait this long, which bounds their total cost."""
 
 _PARTS_S = 0.1
 """New writes get a turn after the parts of failed groups have taken this long."""
 
 _OUTAGE_ERRORS = 3
-"""So many errors in a row suggest an outage. Halving a group with one faulty write causes at most two in a row."""
+"""This many errors in a row suggest an outage. Halving a group with one faulty write causes at most two in a row."""
 
 _OUTAGE_GAP_S = 0.5
 _WARNING_INTERVAL_S = 60.0
@@ -44,19 +47,19 @@ _WARNING_INTERVAL_S = 60.0
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class Write(Generic[_T]):
-    """Something that is to be stored."""
+    """An item that waits in a `WriteQueue`, with what the queue needs to group and retry it."""
 
     item: _T
     work: WorkKind
     shares: Hashable
     """Only writes that have the same value here are grouped."""
     max_count: int
-    """The size of the largest such group."""
+    """The most writes that its group may have."""
     size_bytes: int = 0
     keys: tuple[str, ...] = ()
-    """The ordering keys and unique keys that it writes, which other transactions may hold."""
+    """The ordering keys and unique keys that it writes, which other transactions may have locked."""
     failures: int = 0
-    """The failed attempts that it was a part of."""
+    """The number of failed attempts that included it."""
     had_conflict: bool = False
 
     @property
@@ -66,13 +69,13 @@ class Write(Generic[_T]):
 
     @property
     def shared_cause(self) -> Hashable:
-        """What it has in common with the writes that would meet the same conflict."""
+        """A value that is equal for all the writes that would meet the same conflict."""
         return (self.work.tenant_id, self.keys) if self.keys else self
 
 
 @dataclass(eq=False, slots=True)
 class _Backoff(Generic[_T]):
-    """Writes that wait for one cause. They take turns to try, and all continue once one has succeeded."""
+    """Writes that wait for the same cause. They are tried one at a time, and all continue once one has succeeded."""
 
     cause: Hashable
     writes: deque[Write[_T]] = field(default_factory=deque)
@@ -81,7 +84,7 @@ class _Backoff(Generic[_T]):
 
 
 class WriteQueue(Generic[_T]):
-    """Keeps each write until it has succeeded. Thread-safe.
+    """A queue that retries each write until it has succeeded. Thread-safe.
 
     A worker calls `write_groups` and `write_single` from separate threads, so that neither a large write nor a retry
     delays a new one. `write_all` does the work of both.
@@ -117,12 +120,12 @@ class WriteQueue(Generic[_T]):
         return bool(self._backoffs)
 
     def writes(self) -> list[Write[_T]]:
-        """Return all that is not stored yet, oldest first."""
+        """Return all the writes that have not succeeded yet, oldest first."""
         with self._lock:
             return list(self._unwritten)
 
     def idle_items(self) -> list[_T]:
-        """Return what is neither stored nor being written."""
+        """Return the items that are neither stored nor being written."""
         with self._lock:
             return [write.item for write in self._unwritten if write not in self._in_progress]
 
@@ -169,6 +172,7 @@ class WriteQueue(Generic[_T]):
             raise failure
 
     def _each_once(self) -> Iterator[tuple[list[Write[_T]], _Backoff[_T] | None]]:
+        """Yield every group, and then the first write of each backoff, once for each cause."""
         tried: set[Hashable] = set()
         while True:
             self._group_new()
@@ -212,7 +216,7 @@ class WriteQueue(Generic[_T]):
                 self._parts += _bounded_groups(writes)
 
     def _unless_waiting(self, writes: Iterable[Write[_T]]) -> list[Write[_T]]:
-        """Move the writes whose keys are known to be held to the backoff of those keys, and return the others."""
+        """Move the writes whose keys are known to be locked to the backoff of those keys, and return the others."""
         others = []
         for write in writes:
             if backoff := self._backoffs.get(write.shared_cause):
@@ -222,7 +226,10 @@ class WriteQueue(Generic[_T]):
         return others
 
     def _take_part(self, deadline: float, not_before: float) -> list[Write[_T]]:
-        """Take the group that has failed least often. One that has failed is taken only between the two times."""
+        """Remove and return the group that has failed least often, or an empty list.
+
+        A group that has failed before is returned only between `not_before` and `deadline`.
+        """
         now = self._clock.monotonic()
         with self._lock:
             while self._parts:
@@ -264,6 +271,7 @@ class WriteQueue(Generic[_T]):
     def _note_failed(
         self, group: list[Write[_T]], backoff: _Backoff[_T] | None, error: BaseException, used_s: float
     ) -> None:
+        """Split a failed group or, if it is a single write, make it wait in a backoff."""
         now = self._clock.monotonic()
         is_conflict = isinstance(error, WriteConflictError)
         with self._lock:
@@ -308,7 +316,7 @@ class WriteQueue(Generic[_T]):
 
 
 def _may_be_outage(error: BaseException) -> bool:
-    """Return whether an error leaves it open that every other write would fail too."""
+    """Return whether an error could mean that every other write would fail too."""
     return isinstance(error, TransientError) and not isinstance(error, WriteConflictError | TooLargeForCacheError)
 
 
@@ -333,6 +341,6 @@ def _split(group: Sequence[Write[_T]]) -> list[list[Write[_T]]]:
     between_keys = [at for at in places if writes[at - 1].keys != writes[at].keys]
     middle = min(between_work or between_keys or places, key=lambda at: abs(2 * at - len(writes)))
     if writes[0].keys and not (between_work or between_keys) and middle > 1:
-        # If the keys are held, the first write finds that out for all.
+        # If the keys are locked, one failed write is enough to make all the others wait.
         return [writes[:1], writes[1:middle], writes[middle:]]
     return [writes[:middle], writes[middle:]]

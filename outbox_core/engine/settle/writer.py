@@ -1,4 +1,10 @@
-"""Store the outcomes of finished jobs, in groups."""
+"""Store the outcomes of finished jobs, in groups.
+
+Every write is fenced: it matches an effect only while that has the job's `claim_id`. If worker A finishes
+`send_invoice` after worker B has reclaimed it, A's write changes nothing, and A's follow-on tasks, such as the next
+task of a chain, are not stored. No clock decides whether an outcome is too late, so a write can be retried for any
+length of time.
+"""
 
 from __future__ import annotations
 
@@ -43,13 +49,7 @@ _log = logging.getLogger("outbox.slice")
 
 
 class OutcomeWriter:
-    """Writes outcomes under their fences, and counts those that were `settled` and `fenced_out`.
-
-    Only the fence decides whether an outcome is too late, so a write can be retried for any length of time. A
-    worker replaces `starting`, to start follow-on tasks in its free processes, and `start_reading`, to read during a
-    write. It also replaces `time_limit`, which is given the seconds that a write took, and limits the commands that
-    follow it. Others repeat those if they fail.
-    """
+    """Writes a worker's outcomes with their follow-on tasks, and announces the work that they make due."""
 
     def __init__(
         self, stores: EngineTenants, runtime: EngineRuntime, effects_of: Callable[[Sequence[str]], EffectWriter] | None
@@ -58,11 +58,17 @@ class OutcomeWriter:
         self._runtime = runtime
         self._effects_of = effects_of
         self.settled = 0
+        """The number of outcomes that have been stored."""
         self.fenced_out = 0
+        """The number of jobs whose outcomes were not stored, because their claims were lost."""
         self.starting: Starting = start_none
+        """A worker replaces this, to start follow-on tasks in its free processes."""
         self.start_reading: StartReading = lambda read: read
+        """A worker replaces this, to make a read while a write is in progress."""
         self.time_limit: Callable[[float], AbstractContextManager[None]] = lambda _: nullcontext()
+        """Given a write's duration in seconds, limits the commands after it. If those fail, other work repeats them."""
         self.unblocked_queues: set[str] = set()
+        """The stored queues in which an effect has received an ordering key that an outcome freed."""
 
     def effects_of(self, jobs: Iterable[Job]) -> EffectWriter:
         """Return a handle for the effects of these jobs' tenants."""
@@ -72,9 +78,10 @@ class OutcomeWriter:
         return self._effects_of(tenant_ids)
 
     def write(self, finished: Sequence[Finished], *, had_conflict: bool = False) -> None:
-        """Write the outcomes together, and mark each as `written`. If that raises, parts of the group may succeed.
+        """Write the outcomes together, and mark each as `written`.
 
-        An outcome that is refused even alone fails its task instead.
+        If this raises, a smaller group may still succeed. If MongoDB can never accept an outcome that is written alone,
+        a failure of its task is stored instead.
         """
         unwritten = [one for one in finished if not one.written]
         while True:
@@ -108,6 +115,7 @@ class OutcomeWriter:
         self._report_unread(finished)
 
     def _write_plain(self, finished: Sequence[Finished], *, had_conflict: bool) -> None:
+        """Write outcomes without a transaction, and count each as settled or fenced out."""
         effects = self.effects_of(one.job for one in finished)
         owned = effects.settle_claims(_claims(finished), had_conflict=had_conflict).owned
         for one in finished:
@@ -126,11 +134,12 @@ class OutcomeWriter:
         except ClaimLostError:
             if len(finished) > 1:
                 raise
-        # The fence refuses this write too. It finds out whether an earlier, unclear commit has stored the outcome.
+        # The fence refuses this write too, but it shows whether a commit whose response was lost stored the outcome.
         self._write_plain(finished, had_conflict=False)
         return {}
 
     def _commit(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
+        """Commit the outcomes with their follow-on calls, first trying a `CombinedCommit`. Raises ClaimLostError."""
         ids = {(call.tenant_id, call.task_id) for one in finished for call in one.follow_ons}
         if len({task_id for _, task_id in ids}) < len(ids):
             raise InvalidInputError("the calls of two tenants have one id, so they cannot be stored together")
@@ -157,7 +166,7 @@ class OutcomeWriter:
     def _commit_calls(
         self, effects: EffectWriter, calls: Sequence[NewTask], transaction: Transaction | None
     ) -> Enqueued:
-        """Store calls as the last write of a transaction, if there is one."""
+        """Store calls and, if there is a transaction, commit it."""
         with self.starting(startable_calls(calls)) as start:
             stored = effects.enqueue(calls, transaction, start.holders)
             start.claimed = stored.claimed
@@ -166,13 +175,17 @@ class OutcomeWriter:
         return stored
 
     def _announce(self, calls: Sequence[NewTask], stored: Enqueued, resumptions: Sequence[Resumption] = ()) -> None:
+        """Send hints for the new calls and resumed tasks, except those that this worker has stored as claimed."""
         started = {effect.task_id for effect in stored.claimed}
         hint_tasks(self._runtime.hints, [call for call in calls if call.task_id not in started], stored.at)
         callers = [one.caller.effect for one in resumptions if one.caller.effect.task_id not in started]
         hint_due(self._runtime.hints, [DueEffect(one.tenant_id, one.queue, effect_id=one.effect_id) for one in callers])
 
     def _check_chords(self, effects: EffectWriter, checks: Mapping[tuple[str, str], NewTask]) -> None:
-        """Do what these stored checks would. A chord that has ended is left to its check."""
+        """Check at once whether these chords are complete, so that their stored checks need not run as tasks.
+
+        A chord that has ended already is skipped, and its stored check still runs.
+        """
         found = {
             key: one for key, one in effects.chord_checks(checks.keys()).items() if one.state is not ChordState.ENDED
         }
@@ -207,7 +220,7 @@ class OutcomeWriter:
         _warn(job, "was claimed by another worker; nothing is written")
 
     def _pass_on(self, written: Sequence[Finished]) -> None:
-        """Announce the work that these outcomes made due, and pass on their ordering keys."""
+        """Announce the work that these outcomes made due, and give their ordering keys to the next effects."""
         runtime = self._runtime
         with_keys: list[Job] = []
         for one in written:
@@ -235,6 +248,7 @@ class OutcomeWriter:
             self.unblocked_queues |= unblock(self.effects_of(with_keys), runtime.hints, effect_ids)
 
     def _report_unread(self, written: Sequence[Finished]) -> None:
+        """Log the signals that were sent to these tasks, and that they ended without reading."""
         jobs = []
         for one in written:
             workflow = one.job.effect.call and one.job.effect.call.workflow
@@ -274,7 +288,7 @@ def frees_permit(runtime: EngineRuntime, job: Job) -> bool:
 
 
 def by_claim(jobs: Iterable[Job]) -> list[tuple[Claim, list[Job]]]:
-    """Group jobs by the claim that took them."""
+    """Group jobs by their claims."""
     groups: dict[str, list[Job]] = defaultdict(list)
     for job in jobs:
         groups[job.claim_id].append(job)
