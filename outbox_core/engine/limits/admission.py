@@ -1,4 +1,13 @@
-"""Claim from a stored queue within its concurrency and rate limits."""
+"""Claim from a stored queue within its concurrency and rate limits.
+
+Such a claim is called an admission, and has three steps:
+
+1. Read the limiters and some due effects, in a `Survey`. If no limit allows a start, nothing is claimed.
+2. Offer due effects to each limiter, which atomically grants permits for as many as its limit allows.
+3. Claim the effects that have received permits, and refund the rate for any that could not be claimed.
+
+A worker that dies between steps 2 and 3 leaves permits without claims, and these expire after RESERVED_FOR.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +59,10 @@ Waiting: TypeAlias = "Mapping[str, Sequence[Row]]"
 
 
 def is_closed(runtime: EngineRuntime, queue: str, tenant_id: str) -> bool:
-    """Return whether a hold, rate, batch or missing task keeps a tenant, or ALL_TENANTS, waiting in this process."""
+    """Return whether this process knows, without a read, that a tenant's effects in a stored queue cannot start soon.
+
+    The cause is a hold, a rate, a batch that is still filling, or a missing task. `tenant_id` may be ALL_TENANTS.
+    """
     queue = runtime.named_queue(queue)
     quota = runtime.quota(limiter_key(queue))
     controls = runtime.controls
@@ -62,17 +74,19 @@ def is_closed(runtime: EngineRuntime, queue: str, tenant_id: str) -> bool:
 class Admission:
     """Claims from one stored queue within its limits. Under a limit across tenants, it serves all tenants in turn.
 
-    The commands of a claim do not grow with its tenants. Afterwards, `limits` says when to claim again. If
-    the queue has a limit of its own and TENANT_SLOTS applies too, those limiters are `tenant_slots`.
+    The number of commands in a claim does not grow with the number of tenants.
 
-    A claim for a `Batch` takes one batch of each tenant, under the permit of the effect that MongoDB claims last.
-    Until then the batch still looks free, so other workers leave the tenant to their next poll.
+    For a task with a `Batch`, a claim gets one batch of each tenant. The batch has one permit, for the effect that
+    MongoDB claims last. Until that effect is claimed, the rest of the batch may still look unclaimed, so other workers
+    skip the tenant until their next poll.
     """
 
     def __init__(self, store: EngineStore, runtime: EngineRuntime, queue: str) -> None:
         self.store = store
         self.limits: list[QueueLimit] = []
+        """The limiters that the last claim read. They say when to claim again."""
         self.tenant_slots: list[QueueLimit] = []
+        """The limiters of TENANT_SLOTS, if that setting applies in addition to a limit of the queue."""
         self._runtime = runtime
         self._queue = runtime.named_queue(queue)
         self._default_queue = runtime.default_queue
@@ -85,17 +99,17 @@ class Admission:
 
     @classmethod
     def of(cls, store: EngineStore, runtime: EngineRuntime, queue: str) -> Admission | None:
-        """Return None if no limit applies to the queue, or none does any longer."""
+        """Return an admission for a stored queue, or None if no limit currently applies to it."""
         limited = runtime.limits.tenant_slots or runtime.quota(limiter_key(queue))
         return cls(store, runtime, queue) if limited else None
 
     @property
     def across_tenants(self) -> bool:
-        """Whether `claim` chooses the tenant."""
+        """Whether all tenants share the limit, in which case `claim` chooses the tenants."""
         return self._quota is not None and not self._quota.per_tenant
 
     def read_controls(self) -> None:
-        """Read the holds and overrides again. A worker's poll does that for its claims."""
+        """Read the holds and overrides again. A worker does not need this, because its polls refresh them."""
         self._runtime.controls.update(self.store.limiters.controls(), self.store.maintenance.estimated_now())
 
     def read_paused_tenants(self) -> list[str]:
@@ -131,8 +145,10 @@ class Admission:
     ) -> Claim | None:
         """Claim up to `wanted` effects or batches, or return None. A full limit costs no write.
 
-        With `if_refused`, it claims only if the concurrency may have refused another claim. Under a limit of all
-        tenants, passing the `paused` ones and those `known` to have due effects saves their reads. `known` is updated.
+        - Without `suspects`, it skips the effects that may be killing their workers.
+        - With `if_refused`, it claims only if the concurrency may have refused an earlier claim.
+        - Under a limit across tenants, `paused` gives the paused tenants, and `known` the tenants that are known to
+          have due effects. Each saves a read, and `known` is updated in place.
         """
         self.limits = []
         if_refused = if_refused and not self._has_two_limits
@@ -168,7 +184,7 @@ class Admission:
         return ready[:wanted]
 
     def _update_turns(self, ready: Sequence[QueueLimit], refused: Mapping[QueueLimit, datetime]) -> None:
-        """Wait for a turn where effects were refused, and pass it on where there is nothing to claim."""
+        """Reserve a permit where a limit has refused due effects, and give up the turn where nothing can be claimed."""
         waits_until = {limit: until for limit, until in refused.items() if limit.offers}
         for limit in ready:
             if limit.offers:
@@ -207,7 +223,7 @@ class Admission:
     def _of_next_tenants(
         self, survey: Survey, count: int, paused: Collection[str] | None, known: set[str] | None
     ) -> Waiting:
-        """Return the effects of the first tenants, after the one that was served last, that can start any.
+        """Return the startable effects of the tenants whose turn is next, after the tenant that was served last.
 
         Tenants with live work precede those that have only a backfill.
         """
@@ -231,6 +247,7 @@ class Admission:
         return self._of_first_tenants(survey, count, [one for one in remaining if one in live], known) or chosen
 
     def _of_first_tenants(self, survey: Survey, count: int, tenant_ids: Sequence[str], known: set[str]) -> Waiting:
+        """Return the startable effects of the first group of tenants that has any. Drops idle tenants from `known`."""
         remaining = list(tenant_ids)
         size = min(count + 1, self.group_size)
         while group := remaining[:size]:
@@ -243,6 +260,7 @@ class Admission:
         return {}
 
     def _waiting(self, survey: Survey, tenant_ids: Sequence[str], count: int) -> Waiting:
+        """Return each tenant's first due effects that have no permit. A complete survey saves the read."""
         limiters = [limit.limiter for limit in self.limits]
         size = self._batch.size + 1 if self._batch else 2 + (2 * count + _SPARE_OFFERS) // len(tenant_ids)
         rows = survey.due if survey.is_complete else self._read_waiting(limiters, size, tenant_ids)
@@ -251,7 +269,7 @@ class Admission:
         return {tenant_id: found[tenant_id][:size] for tenant_id in tenant_ids if tenant_id in found}
 
     def _startable(self, waiting: Waiting) -> Waiting:
-        """Leave out the batches that wait for more calls, and what exceeds a tenant's free slots."""
+        """Return the effects without the batches that wait for more calls, and without any beyond a tenant's slots."""
         if self._batch:
             waiting = self._full_batches(self._batch, waiting)
         if not (waiting and self._has_two_limits):
@@ -286,7 +304,7 @@ class Admission:
         return () if wait_s else effects
 
     def _offer(self, waiting: Waiting, *, suspects: bool) -> None:
-        """Give each limit the effects that need its permits. Under a limit across tenants, these alternate."""
+        """Set each limit's `offers`, the effects that need its permits. Under a shared limiter, tenants alternate."""
         offers = {}
         for tenant_id, rows in waiting.items():
             needing = [max(rows, key=lambda row: str(row["_id"]))] if self._batch else rows
@@ -298,6 +316,7 @@ class Admission:
     # Taking permits
 
     def _claim_permitted(self, limits: Sequence[QueueLimit], waiting: Waiting, wanted: int) -> Claim | None:
+        """Request permits, claim the effects that receive them, and refund the rate of the unused permits."""
         if not limits:
             return None
         runtime = self._runtime
@@ -335,6 +354,7 @@ class Admission:
         return replace(claim, more=any(limit.more for limit in self.limits))
 
     def _grant(self, limits: Sequence[QueueLimit], claim_id: str, wanted: int) -> list[Row]:
+        """Request permits from the limiters, and return the offered effects that have received one."""
         requests = {limit.key: limit.request(claim_id, wanted, is_batch=bool(self._batch)) for limit in limits}
         granted = self.store.limiters.grant(requests)
         rows = []
@@ -346,9 +366,9 @@ class Admission:
         return rows
 
     def refund(self, tenant_id: str, count: int, since: datetime) -> bool:
-        """Return the rate of permits, granted at or after `since`, whose effects will not begin under them.
+        """Give back the rate of `count` permits, granted at or after `since`, whose effects will not begin under them.
 
-        Returns False if there was nothing to return, or the write failed.
+        Returns False if there was nothing to give back, or the write failed.
         """
         controls = self._runtime.controls
         if not (count and self._quota and controls.stored.applied(self._quota, tenant_id).rate):

@@ -1,4 +1,4 @@
-"""A worker's claims that need permits, and when it tries again after a refusal."""
+"""Make a worker's claims that need permits, and decide when it tries again after a refusal."""
 
 from __future__ import annotations
 
@@ -42,10 +42,13 @@ class AdmittedClaims:
     def claim(
         self, admission: Admission, turn: Turn, tenant_ids: Sequence[str], wanted: int, slowed: Sequence[WorkKind]
     ) -> Claim | None:
-        """Claim in order. Beside other workers, take only as many effects as were announced to this one.
+        """Claim through an `Admission`, and tell the planner when to claim from the queue again.
 
-        A limited task has its own stored queue, so the tenants in which it is `slowed` are left out. Under TENANT_SLOTS
-        alone, unwritten outcomes keep their permits, which already bounds them.
+        If other workers serve the queue, this one claims only as many effects as were announced to it.
+
+        `slowed` has the kinds of work with too many unwritten outcomes. A limited task has its own stored queue, so the
+        tenants in which it is slowed are skipped. Under TENANT_SLOTS alone nothing is skipped, because unwritten
+        outcomes keep their permits, which already bounds their number.
         """
         left_out = {work.tenant_id for work in slowed} if is_separate(turn.queue) else set()
         if not admission.across_tenants:
@@ -77,7 +80,7 @@ class AdmittedClaims:
         return claim
 
     def _plan_later_claims(self, admission: Admission, again: Collection[str], *, competitors: int) -> None:
-        """Set a timer for each limit that must wait, unless its tenant is due `again`, and pass on the turns."""
+        """Set a timer for each limit that must wait, unless its tenant is due `again`, and wake the next queues."""
         for limit in (*admission.limits, *admission.tenant_slots):
             if limit.wait_s and limit.tenant_id not in again:
                 self._try_later(limit, competitors)
@@ -85,7 +88,7 @@ class AdmittedClaims:
                 self._pass_turn(limit, limit.next_turn)
 
     def _paused(self, admission: Admission, left_out: Collection[str]) -> Collection[str] | None:
-        """Return the tenants that a limit across tenants must not choose, or None if it is to read the paused ones."""
+        """Return the tenants that a limit across tenants must skip, or None to let the admission read the pauses."""
         if self._poller.knows_no_paused_tenant():
             return left_out
         if not left_out:
@@ -93,12 +96,13 @@ class AdmittedClaims:
         return [*left_out, *admission.read_paused_tenants()]
 
     def _try_later(self, limit: QueueLimit, competitors: int) -> None:
+        """Set a timer for the next start that a limit allows. It is later if other workers compete for that start."""
         gaps = min(competitors, 1) if limit.is_reserved else competitors
         delay_s = limit.wait_s + gaps * timings.REFUSED_GAP_S
         self._planner.receive(Expected(DueEffect(limit.tenant_id, limit.queue, delay_s), cause="permit"))
 
     def _pass_turn(self, limit: QueueLimit, turn: NextTurn) -> None:
-        """Claim for another queue of the limit or, if this worker does not consume it, tell those that do."""
+        """Plan a claim for the queue whose turn is next or, if this worker does not consume it, tell those that do."""
         if self._runtime.named_queue(turn.queue) == limit.queue:  # A worker of release 0.5.0 serves that form itself.
             return
         if broker_queue(turn.queue) in self._pool.duties().queues:

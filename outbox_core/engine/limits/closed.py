@@ -1,4 +1,4 @@
-"""Keep the backlogs that a hold or a slow rate has closed from costing a worker's polls any commands."""
+"""Keep the backlogs that cannot start, because of a hold or a slow rate, from adding commands to a worker's polls."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ if TYPE_CHECKING:
 
 
 class ClosedQueues:
-    """The stored `queues` in which some tenant's due effects cannot start.
+    """A worker's record of its closed queues: the stored queues in which some tenant's due effects cannot start.
 
-    A poll searches them for their other tenants, unless they are closed to all.
+    A poll omits these queues from its sample of due effects. It searches them for other tenants instead, unless they
+    are closed to all tenants.
     """
 
     def __init__(self, store: EngineStore, runtime: EngineRuntime) -> None:
@@ -31,7 +32,7 @@ class ClosedQueues:
         self.queues: set[str] = set()
 
     def reads(self, consumed: Collection[str]) -> LimitReads:
-        """Return what the next poll is to read."""
+        """Return what the next poll must read about limits, given the queues that the worker consumes."""
         self.queues = {queue for queue in self.queues if broker_queue(queue) in consumed}
         searched = []
         if not self._searches.wait_s():
@@ -40,7 +41,10 @@ class ClosedQueues:
         return LimitReads(closed=tuple(self.queues), searched=searched, batches=batches, controls=True)
 
     def note_polled(self, reads: LimitReads, polled: Polled, sent_at: float) -> bool:
-        """Take a poll's controls. Returns whether an operator may have opened a limit, so that a poll should follow."""
+        """Update the closed queues and this process's holds and overrides from the result of a poll.
+
+        Returns whether an operator may have relaxed a limit, in which case another poll should follow.
+        """
         runtime = self._runtime
         if reads.searched:
             backlogs = filter(self._is_batched, {one.queue for one in polled.searched})
@@ -57,7 +61,7 @@ class ClosedQueues:
         return is_opened
 
     def note_backlog(self, queue: str) -> None:
-        """Search a batch's backlog within the next polls. Separate commands would outnumber those of its claims."""
+        """Have the next polls search a batched queue's backlog. Separate searches would cost more than its claims."""
         if self._is_batched(queue):
             self.queues.add(queue)
 

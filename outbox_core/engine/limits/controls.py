@@ -1,4 +1,8 @@
-"""Operators' overrides of limits, and the holds that are in force. Workers keep a copy, which their polls refresh."""
+"""Model the controls: the holds on limits, and the overrides with which operators change a limit's values.
+
+A hold stops all starts under a limit until a given time. Each worker has a copy of the controls, which its polls
+refresh.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ _NOTICE = timedelta(seconds=2)
 """Workers look at a limit again this long before it opens, which leaves time for a poll and for setting a timer."""
 
 _LONGEST_WAIT = timedelta(seconds=30)
-"""A worker does not learn that another one has returned unused rate, so it asks again after this long."""
+"""The longest time for which a worker trusts a noted wait. It does not learn when another worker refunds rate."""
 
 _UNKNOWN_WAIT = timedelta(seconds=15)
 """How often a worker claims some calls of a task that it lacks, to log them and to end those that have expired."""
@@ -29,7 +33,7 @@ _MAX_WAITS = 100_000
 
 
 class Hold(NamedTuple):
-    """Nothing starts before `until`. `by` names the task, or the operator and the reason."""
+    """A stop of all starts under a limit before `until`. `by` names the task, or the operator and the reason."""
 
     until: datetime = EPOCH
     by: str = ""
@@ -37,16 +41,15 @@ class Hold(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Override:
-    """The `values` of OVERRIDABLE that replace the code's. None removes that part of the limit.
-
-    `replaced` has the value that the code had when each was set. Release 0.5.0 did not store it.
-    """
+    """An operator's change to the values of a limit."""
 
     values: Mapping[str, Any]
+    """The values that replace those in the code, by names from OVERRIDABLE. None removes that part of the limit."""
     by: str
     why: str
     at: datetime
     replaced: Mapping[str, Any] = field(default_factory=dict)
+    """What the code had for each value when it was overridden. Release 0.5.0 did not store this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +80,7 @@ _NO_HOLD = Hold()
 
 
 class KnownControls:
-    """A process's copy of the controls, and the times at which the rates that refused it allow another start."""
+    """A process's copy of the controls, and its record of the limiters and stored queues that must wait."""
 
     def __init__(self) -> None:
         self.stored = Controls()
@@ -92,7 +95,7 @@ class KnownControls:
         return self._read_at > EPOCH
 
     def update(self, stored: Controls, now: datetime) -> bool:
-        """Replace the copy. Returns whether an operator may have allowed more."""
+        """Replace the copy of the controls. Returns whether an override has changed, or a hold was shortened."""
         before = self.stored
         self.stored = stored
         if now < self._read_at - CLOCK_TOLERANCE:  # The server's clock has gone back, so the noted times are too late.
@@ -108,7 +111,7 @@ class KnownControls:
         return is_released or is_changed
 
     def note_wait(self, key: str, now: datetime, wait_s: float) -> None:
-        """Note how long a limiter's rate allows no start."""
+        """Note that a limiter's rate allows no start for `wait_s`. A short wait only clears the earlier note."""
         wait = timedelta(seconds=wait_s)
         if wait > _NOTICE:
             self._waits[key] = now + min(wait, _LONGEST_WAIT)
@@ -120,7 +123,7 @@ class KnownControls:
         self._unknown[queue] = now + _UNKNOWN_WAIT
 
     def is_unknown(self, queue: str) -> bool:
-        """Return whether that was noted recently."""
+        """Return whether this process has recently found that it has no code for a stored queue's effects."""
         return self._unknown.get(queue, EPOCH) > self._read_at
 
     def note_filling(self, queue: str, tenant_id: str, now: datetime, wait_s: float) -> None:
@@ -131,14 +134,14 @@ class KnownControls:
             filling.pop(tenant_id, None)
 
     def note_new_calls(self, queue: str = "", tenant_id: str = "") -> None:
-        """Note that a batch, or without arguments any, may now be full."""
+        """Forget the wait of a tenant's batch, which new calls may have filled. Without arguments, forget all."""
         if tenant_id:
             self._filling.get(queue, {}).pop(tenant_id, None)
         else:
             self._filling = {}
 
     def is_filling(self, queue: str, tenant_id: str) -> bool:
-        """Return whether a tenant's batch is not about to start."""
+        """Return whether a tenant's batch is waiting for more calls, and is not about to start."""
         return self._filling.get(queue, {}).get(tenant_id, EPOCH) > self._read_at + _NOTICE
 
     def filling_tenants(self, queue: str) -> list[str]:
@@ -146,6 +149,9 @@ class KnownControls:
         return [tenant_id for tenant_id in list(self._filling.get(queue, ())) if self.is_filling(queue, tenant_id)]
 
     def is_closed(self, quota: Quota, tenant_id: str) -> bool:
-        """Return whether nothing of a tenant, or for "" of any tenant, can start soon after the copy was read."""
+        """Return whether a hold or the rate keeps a tenant's effects from starting soon after the copy was read.
+
+        With "" as the tenant, return whether this is true for all tenants.
+        """
         waits_until = self._waits.get(quota.limiter_key(tenant_id), EPOCH)
         return max(waits_until, self.stored.hold(quota, tenant_id).until) > self._read_at + _NOTICE

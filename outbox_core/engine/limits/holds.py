@@ -1,4 +1,4 @@
-"""`hold_limit`, with which a task or bot stops everything under its limit, as a Retry-After header asks."""
+"""Let a task or bot hold its limit, which stops all starts under it for a time, as a Retry-After header asks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HoldTime: TypeAlias = timedelta | datetime | float | str | bytes | None
 
 DEFAULT_HOLD = timedelta(minutes=1)
 MAX_RETRY_AFTER = timedelta(days=1)
-"""The longest hold for a text or a number, which probably comes from a response."""
+"""The longest hold that is given as text or as a number. Such a value probably comes from an HTTP response."""
 
 MAX_HOLD = timedelta(days=31)
 
@@ -26,9 +26,10 @@ _log = logging.getLogger("outbox.run")
 
 
 def hold_limit(store: EngineTenant, quota: Quota, by: str, until: HoldTime, now: datetime) -> None:
-    """Hold a limit for the store's tenant. A longer hold stays.
+    """Stop all starts under a limit, as it applies to the store's tenant. An existing hold is never shortened.
 
-    If the write fails, the caller must still reach its retry. The next call that is refused holds the limit again.
+    A failed write is only logged, because the caller must still reach its retry. The next call that the remote service
+    refuses then holds the limit.
     """
     hold_for(store, quota, by, hold_length(quota.name, until, now))
 
@@ -86,7 +87,11 @@ def _parse_text(text: str, now: datetime) -> timedelta | None:
 
 
 def _seconds(number: float, now: datetime) -> timedelta | None:
-    """A negative number is the time until a reset that has passed. Many APIs give a reset as a Unix time."""
+    """Convert a number to the length of a hold, or return None for NaN.
+
+    A number near the current Unix time is a moment, which is how many APIs give the reset of a limit. Any other number
+    is seconds. A negative one means that the reset is in the past, and counts as 0.
+    """
     if number != number:  # noqa: PLR0124 - NaN; `math.isnan` fails for a huge int
         return None
     if (now - MAX_HOLD).timestamp() <= number <= (now + MAX_HOLD).timestamp():

@@ -1,13 +1,15 @@
-"""Concurrency and rate limits. Workers share one `Limiter` per limit, and take permits from it before each claim.
+"""Model the limiter: the stored state of one limit, from which all workers get permits before they claim.
 
-A permit is taken before its effect is claimed and needs no release: it counts while that claim can still
-be written, and then while it holds the effect. The rate uses the generic cell rate algorithm, and a permit
-whose effect never begins is refunded.
+A permit is the right to claim one effect, and needs no release. It counts against the concurrency while its claim can
+still be written, and then while the effect is claimed under that claim. If worker A dies during `export`, its permit
+thus ends when the effect is reclaimed, and worker B's next request removes it from the limiter.
 
-The stored queues of a limit take turns: one that waits has a permit reserved, which only the queues that were served
-longer ago can take. Rate that would otherwise be lost is not reserved.
+The rate uses the generic cell rate algorithm. If a permit's effect never begins, its share of the rate is refunded.
 
-Permits are granted by one atomic update. A killed worker's transaction would lock the limit for a minute.
+The stored queues that share a limit take turns. A queue that waits has a permit reserved, which only the queues that
+were served longer ago can use. Rate that would otherwise be lost is not reserved.
+
+Permits are granted by one atomic update, because a killed worker's transaction would lock the limit for a minute.
 """
 
 from __future__ import annotations
@@ -34,11 +36,12 @@ if TYPE_CHECKING:
 
 LIMITER_TTL = timedelta(days=400)
 RESERVED_FOR = CLAIM_ARRIVAL + CLAIM_WRITE_TIME
+"""How long a permit counts before its effect is claimed."""
 TURN_KEPT = timedelta(seconds=2.5)
-"""A queue keeps its turn for this long after it could have started. Its workers' polls renew that."""
+"""How long a queue keeps its turn after it could have started. Its workers' polls extend this time."""
 
 NOT_WAITING = EPOCH
-"""The `until` of a queue that stays in the order of turns, but has no permit reserved."""
+"""The `until` of a queue that keeps its place in the order of turns, but has no permit reserved."""
 
 ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claim_id", "runs_alone", "attempts")
 
@@ -54,7 +57,7 @@ class Permit(NamedTuple):
     until: datetime
 
     def has_ended(self, row: Mapping[str, Any] | None, now: datetime) -> bool:
-        """Return whether the permit's claim is over. `row` must be read after `now`."""
+        """Return whether the permit has stopped counting. `row` is its effect, and must be read after `now`."""
         if row is None or row.get("state") == State.DONE:
             return True
         if row.get("claim_id") != self.claim_id:
@@ -63,18 +66,20 @@ class Permit(NamedTuple):
 
 
 class WaitingQueue(NamedTuple):
-    """A stored queue in the order of turns. It waits for a permit `until` then, and last served `tenant`."""
+    """A stored queue's entry in a limiter's order of turns."""
 
     queue: str
     tenant: str
+    """The tenant that the queue served last."""
     until: datetime
+    """Until when the queue has a permit reserved."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PermitRequest:
-    """A claim's request to remove the `ended` permits, and add the first `count` of `offers` that are free.
+    """A claim's request to remove the `ended` permits, and grant up to `count` of the `offers` that have none.
 
-    If any is granted, its queue moves to the end of the order, where it waits until `waits_until`.
+    If any is granted, the queue moves to the end of the order of turns, where it waits until `waits_until`.
     """
 
     quota: Quota
@@ -85,7 +90,7 @@ class PermitRequest:
     ended: Sequence[Permit] = ()
     waits_until: datetime = NOT_WAITING
     most_permits: int = 0
-    """If it is set, it narrows the concurrency, so that a request fails if another has been granted meanwhile."""
+    """If not 0, a further bound on the permits, so that the request fails if another has been granted meanwhile."""
 
     def fields(self) -> dict[str, Any]:
         """Return the fields of the limiter that describe its last request."""
@@ -100,29 +105,28 @@ class PermitRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limiter:
-    """A limit's state at server time `now`.
-
-    `owed` is the number of starts at `granted_at` that the rate had not yet covered. It is a count, so a changed rate
-    applies at once. `queues`, which is stored as `places`, begins with the queue that was served longest ago.
-    `ahead` is set by `seen_from`.
-    """
+    """A limit's state at server time `now`."""
 
     now: datetime
     granted_at: datetime
     owed: float = 0.0
+    """The starts that the rate had not yet covered at `granted_at`. It is a count, so a new rate applies at once."""
     rate: float = 0.0
     burst: float = 1
     permits: tuple[Permit, ...] = ()
     queues: tuple[WaitingQueue, ...] = ()
+    """The order of turns, beginning with the queue that was served longest ago. It is stored as `places`."""
     ahead: tuple[WaitingQueue, ...] = ()
+    """The waiting queues whose turns come first. Only `seen_from` sets this."""
     held_until: datetime = EPOCH
     last_tenant: str = ""
     queue: str = ""
+    """The stored queue of the last request."""
     limits: str = ""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any], now: datetime) -> Limiter:
-        """Decode a document. A damaged field gets its default, so that it cannot stop the bot."""
+        """Decode a document. A damaged field gets its default, so that it cannot stop the work under the limit."""
         at = stored.get("granted_at")
         held_until = stored.get("held_until")
         numbers: dict[str, Any] = {n: stored[n] for n in ("owed", "rate", "burst") if is_number(stored.get(n))}
@@ -152,7 +156,7 @@ class Limiter:
         )
 
     def seen_from(self, queue: str) -> Limiter:
-        """Return it with the waiting queues that precede a stored queue, and with the last tenant of that queue."""
+        """Return a copy in which `ahead` and `last_tenant` are those of the given stored queue."""
         before = takewhile(lambda entry: entry.queue != queue, self.queues)
         ahead = tuple(entry for entry in before if self.is_waiting(entry))
         own = self.find_queue(queue)
@@ -167,13 +171,17 @@ class Limiter:
         return next((entry for entry in self.queues if entry.queue != queue and self.is_waiting(entry)), None)
 
     def is_waiting(self, entry: WaitingQueue) -> bool:
-        """Return whether a queue still waits. A wait that is longer than is possible precedes an operator's change."""
+        """Return whether a queue still has a permit reserved.
+
+        A reservation that is longer than the rate and the hold explain is ignored. It was made before an operator
+        changed the limit.
+        """
         turns_s = (len(self.queues) + 1) / self.rate if self.rate > 0 else 0
         longest_s = max(turns_s, (self.held_until - self.now).total_seconds()) + 2 * TURN_KEPT.total_seconds()
         return 0 < (entry.until - self.now).total_seconds() <= longest_s
 
     def available(self, quota: Quota, wanted: int) -> int:
-        """Return how many effects one claim may take."""
+        """Return how many effects one claim may start, up to `wanted`."""
         reserved = len(self.ahead)
         if quota.concurrency:
             wanted = min(wanted, quota.concurrency - len(self.permits) - reserved)
@@ -203,7 +211,8 @@ class Limiter:
     def refunded(self, count: int, since: datetime) -> float:
         """Return `owed` without `count` unused starts that were granted at or after `since`.
 
-        What the rate had covered of them by the last grant is not returned, because that grant may have relied on it.
+        The part of them that the rate had covered by the last grant is not subtracted, because that grant may have
+        relied on it.
         """
         covered = max(0.0, (self.granted_at - since).total_seconds()) * self.rate
         return max(0.0, self.owed - max(0.0, count - covered))
@@ -214,6 +223,7 @@ class Limiter:
 
 
 def _entries(stored: object, first: str, second: str) -> Iterator[tuple[str, str, datetime]]:
+    """Yield the two named texts and the `until` of each intact entry of a stored list."""
     for one in stored if isinstance(stored, list) else ():
         if isinstance(one, dict) and isinstance(one.get("until"), datetime):
             yield str(one.get(first)), str(one.get(second)), one["until"]
@@ -229,21 +239,22 @@ class QueueUse(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """Limiters by key, and the effects that have their permits by id.
-
-    `due` are some of a queue's due effects in claim order. If it `is_complete`, there are no others.
-    """
+    """The result of the read with which a claim under a limit begins."""
 
     limiters: Mapping[str, Limiter]
+    """The limiters, by key."""
     permitted: Mapping[str, Mapping[str, Any]]
+    """The effects that have permits of these limiters, by id."""
     due: Sequence[Mapping[str, Any]]
+    """Some of the queue's due effects, in claim order."""
     is_complete: bool
+    """Whether `due` has all the due effects, so that no further read is needed."""
 
 
 class LimiterStore(Protocol):
-    """Effects have only ROW_FIELDS and, if they wait, `batch_limit`, `error_class` and `bytes`.
+    """The reads and writes of limiters, and of the effects that wait for them. Calls may raise TransientError.
 
-    Calls may raise TransientError.
+    The effects that it returns have only ROW_FIELDS and, if they wait, `batch_limit`, `error_class` and `bytes`.
     """
 
     def read(self, key: str) -> Limiter:
@@ -255,7 +266,7 @@ class LimiterStore(Protocol):
     def survey(
         self, keys: Collection[str], queue: str, tenant_ids: Collection[str] | None, default_queue: str = ""
     ) -> Survey:
-        """Read what a claim from a stored queue needs, in one command. `tenant_ids` are the limiters', if any."""
+        """Read what a claim from a stored queue needs, in one command. `tenant_ids` is None for a shared limiter."""
 
     def due_tenants(self, queue: str, now: datetime, default_queue: str = "") -> Sequence[str]:
         """Return the tenants that have due pending effects in a stored queue."""
@@ -278,10 +289,10 @@ class LimiterStore(Protocol):
         """Atomically set `owed` to `Limiter.refunded`. It must not be repeated after an error."""
 
     def end_permits(self, key: str, claim_id: str, effect_ids: Collection[str]) -> None:
-        """Remove the permits of effects that a claim has taken, and will not run."""
+        """Remove the permits of effects that were claimed under `claim_id`, but will not run under it."""
 
     def exempt(self, queue: str, tenant_id: str, effect_ids: Collection[str]) -> None:
-        """Move those of the effects that are pending in a limit's stored queue out of that limit."""
+        """Move those of the effects that are still pending in a limit's stored queue to the queue without the limit."""
 
     def controls(self) -> Controls:
         """Return all overrides, and the holds that have not ended."""
@@ -290,7 +301,7 @@ class LimiterStore(Protocol):
         """Return the override and the hold that operators have given a limiter."""
 
     def operate(self, key: str, override: Override | None, hold: Hold | None, transaction: Transaction) -> None:
-        """Replace what `operated` returns. This does not lock the limiter."""
+        """Replace the override and the hold that operators have given a limiter. This does not lock the limiter."""
 
     def release(self, keys: Collection[str]) -> None:
         """End the holds of these limiters, whoever made them."""

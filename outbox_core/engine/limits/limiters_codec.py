@@ -1,6 +1,7 @@
-"""The stored form of limiters, and the updates that change one atomically.
+"""Convert limiters to and from documents, and build the updates that change one atomically.
 
-What operators set is in a document of its own. It does not expire, and its transactions do not lock the limiter.
+An operator's override and hold are in a separate document, whose id begins with OPERATED. That document does not
+expire, and a transaction that writes it does not lock the limiter.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _MINUTE_MS = 60_000
 
 
 def granting(request: PermitRequest) -> Stages:
-    """Return the update for a request. It computes `Limiter.owed_now` and `Limiter.available` on the server."""
+    """Return the update that grants permits. It computes `Limiter.owed_now` and `Limiter.available` on the server."""
     quota = request.quota
     capacity = capacity_of(quota.rate, quota.burst)
     since = _date("$granted_at")
@@ -103,12 +104,16 @@ def waiting_update(waiting: WaitingQueue) -> Stages:
 
 
 def _moved_last(waiting: WaitingQueue) -> dict[str, Any]:
+    """Return the expression for the order of turns with this queue at its end."""
     others = _entries("$places", WaitingQueue._fields, {"$ne": ["$$this.queue", {"$literal": waiting.queue}]})
     return {"$slice": [{"$concatArrays": [others, {"$literal": [waiting._asdict()]}]}, -_MAX_QUEUES]}
 
 
 def holding(length: timedelta, by: str) -> Stages:
-    """Return the update that holds a limiter, unless it is held for longer. `granted_at` makes a new one expire."""
+    """Return the update that sets a limiter's hold, unless it has a longer one.
+
+    A new document also gets `granted_at`, without which it would never expire.
+    """
     until = {"$add": [NOW, length // timedelta(milliseconds=1) + 1]}
     is_longer = {"$gt": [until, _date("$held_until")]}
     fields = {
@@ -121,7 +126,7 @@ def holding(length: timedelta, by: str) -> Stages:
 
 
 def operating(override: Override | None, hold: Hold | None) -> Stages:
-    """Return the update of an operators' document. A hold that does not change keeps its `held_at`."""
+    """Return the update that stores an operator's override and hold. An unchanged hold keeps its `held_at`."""
     until = hold.until if hold else None
     fields = {
         "override": {"$literal": asdict(override) if override else None},
@@ -133,7 +138,7 @@ def operating(override: Override | None, hold: Hold | None) -> Stages:
 
 
 def _in_force(now: datetime) -> dict[str, datetime]:
-    """Return the fields that date a hold and an override, each with the time that it exceeds if it is in force."""
+    """Return the time fields of a hold and an override, each with the value that it exceeds while in force."""
     return {"held_until": now, "override.at": EPOCH}
 
 
@@ -152,7 +157,10 @@ def control_stages(now: datetime) -> Stages:
 
 
 def version_stages(now: datetime) -> list[Stages]:
-    """Return pipelines whose results add up to `Controls.version`, which is the sum of those times."""
+    """Return pipelines whose results add up to `Controls.version`.
+
+    The version is the sum of the times at which the current holds end and at which the overrides were set.
+    """
     return [
         [{"$match": {field: {"$gt": after}}}, {"$group": {"_id": None, "version": {"$sum": _version(field, after)}}}]
         for field, after in _in_force(now).items()
@@ -160,7 +168,7 @@ def version_stages(now: datetime) -> list[Stages]:
 
 
 def decode_controls(documents: Iterable[Mapping[str, Any]]) -> Controls:
-    """Decode limiters and operators' documents. What is damaged is left out."""
+    """Decode the holds and overrides in limiters and operators' documents. Damaged ones are ignored."""
     overrides = {}
     holds: dict[str, Hold] = {}
     version = 0

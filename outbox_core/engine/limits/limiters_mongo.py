@@ -1,4 +1,4 @@
-"""Concurrency and rate limits, stored in limiters."""
+"""Read and write limiters, the stored state of concurrency and rate limits, on MongoDB."""
 
 from __future__ import annotations
 

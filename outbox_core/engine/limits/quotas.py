@@ -1,4 +1,8 @@
-"""What a limit allows: `Limit`, which tasks and bots share, and `Quota`, which also describes one of their own."""
+"""Define what a limit allows.
+
+`Limit` is the public class for a limit that several tasks or bots share. `Quota` has the values of any limit, whether
+it is shared or belongs to one task or bot.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +17,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 BURST_S = 0.25
-"""How much unused rate is always saved, so that a worker that wakes late loses none."""
+"""The seconds of unused rate that are always saved, so that a worker that wakes late loses no starts."""
 
 SHARED = "#limit:"
-"""Begins the key of a `Limit`, which may therefore have the name of a task."""
+"""The prefix of a `Limit`'s key. It lets a `Limit` have the same name as a task."""
 
 _MAX_CONCURRENCY = 1_000
 _MAX_BURST = 1_000_000
@@ -28,18 +32,17 @@ _NO_RATE = re.compile(r"0(\.0*)?(/[smh])?")
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """A limit's values, which may all be absent. Raises InvalidInputError if one is invalid.
-
-    `key` is the id of the task or bot whose own limit it is, or SHARED and a name. `rate` is in starts per second.
-    """
+    """A limit's values, which may all be absent. Raises InvalidInputError if one is invalid."""
 
     key: str
+    """The id of the task or bot that the limit belongs to or, for a `Limit`, SHARED and its name."""
     _: KW_ONLY
     rate_limit: str | float | None = field(default=None, compare=False)
     burst: int | None = None
     concurrency: int | None = None
     per_tenant: bool = False
     rate: float = field(init=False)
+    """`rate_limit` in starts per second, or 0 if there is none."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "rate", _parse_rate(self.rate_limit))
@@ -58,7 +61,7 @@ class Quota:
 
     @property
     def is_shared(self) -> bool:
-        """Whether it is a `Limit`."""
+        """Whether it comes from a `Limit`."""
         return self.key.startswith(SHARED)
 
     @property
@@ -71,7 +74,7 @@ class Quota:
         return join_key(tenant_id, self.key) if self.per_tenant and tenant_id else self.key
 
     def changed(self, values: Mapping[str, Any]) -> Quota:
-        """Return it with other values. Unless they include a burst, a lower rate lowers the burst in proportion."""
+        """Return a copy with other values. Unless they include a burst, a lower rate lowers it in proportion."""
         quota = replace(self, **values)
         if self.burst and "burst" not in values and 0 < quota.rate < self.rate:
             return replace(quota, burst=max(1, round(self.burst * quota.rate / self.rate)))
@@ -151,7 +154,7 @@ def require_rate_for_burst(quota: Quota) -> None:
 
 
 def capacity_of(rate: float, burst: float | None) -> float:
-    """Return how many starts of a rate can be saved."""
+    """Return how many unused starts a limit can save up, and then allow at once."""
     return max(burst or 1, 1 + rate * BURST_S)
 
 
@@ -161,7 +164,7 @@ def is_no_rate(value: object) -> bool:
 
 
 def _storable(rate: object) -> object:
-    """MongoDB cannot store a Decimal."""
+    """Return a rate in a form that MongoDB can store. A Decimal, for example, becomes text."""
     return rate if isinstance(rate, str | int | float | None) else str(rate)
 
 

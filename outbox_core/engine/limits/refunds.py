@@ -1,4 +1,4 @@
-"""Return the rate that jobs did not use, and clear the expired calls that wait behind them."""
+"""Refund the rate that jobs did not use, and clear the expired calls that wait behind them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.handles import EngineStore
 
 _PAGES = (20, 200, 200, 200, 200, 200)
-"""The waiting calls that are read after one expired call, for as long as most of each page has expired too."""
+"""The sizes of the pages of waiting calls that are read after one has expired, while most of each page has too."""
 
 
 def refund(store: EngineStore, runtime: EngineRuntime, jobs: Sequence[Job]) -> None:
@@ -44,6 +44,7 @@ def refund(store: EngineStore, runtime: EngineRuntime, jobs: Sequence[Job]) -> N
 
 
 def _was_left(job: Job) -> bool:
+    """Return whether the job's outcome moves it to the stored queue of the workers that have its task."""
     placement = job.settlement and job.settlement.placement
     return bool(placement and is_left_queue(placement.queue)) and not is_left_queue(job.effect.queue)
 

@@ -1,4 +1,4 @@
-"""One limiter as one stored queue sees it: what it allows now, and whose turn is next. No I/O."""
+"""Decide, without I/O, what a limiter allows one stored queue, and which of the limit's queues has the next turn."""
 
 from __future__ import annotations
 
@@ -27,20 +27,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class NextTurn:
-    """Another stored queue of the limit may claim in `wait_s`. With `is_timed`, its own workers know that time."""
+    """The turn of another stored queue of the limit, which may claim in `wait_s`."""
 
     queue: str
     wait_s: float
     is_timed: bool
+    """Whether that queue's workers can compute the time themselves, and so need not be told."""
 
 
 class QueueLimit:
-    """A limiter during one claim. If all tenants share it, `tenant_id` is any of them.
-
-    Afterwards, `more` says whether another claim may succeed at once, and `wait_s` is the time until the hold, the rate
-    and the batch allow a start. That start `is_reserved` if other queues must leave it to this one. Otherwise
-    `next_turn` may name the queue that is to have it.
-    """
+    """One limiter, as one stored queue sees it during one claim. If all tenants share it, `tenant_id` is any one."""
 
     def __init__(self, quota: Quota, queue: str, tenant_id: str, survey: Survey, controls: Controls) -> None:
         self.quota = quota = controls.applied(quota, tenant_id)
@@ -52,14 +48,23 @@ class QueueLimit:
         rows = survey.permitted
         self._ended = [permit for permit in stored.permits if permit.has_ended(rows.get(permit.effect_id), stored.now)]
         self.was_full = 0 < (quota.concurrency or 0) <= len(stored.permits)
+        """Whether the concurrency was used up, counting the permits that have ended but are still stored."""
         self.offers: Sequence[Mapping[str, Any]] = ()
+        """The due effects for which the claim may request permits."""
         self.count = 0
+        """How many permits the claim requests."""
         self.more = False
+        """Whether another claim may succeed at once."""
         self.note(stored.current(quota, controls.hold(quota, tenant_id), self._ended))
         self.is_claiming = any(rows[one.effect_id].get("claim_id") != one.claim_id for one in self.limiter.permits)
+        """Whether another claim has a permit, but has not claimed its effect yet."""
 
     def note(self, limiter: Limiter) -> None:
-        """Take the latest state of the limiter."""
+        """Update what this queue knows from the latest state of the limiter.
+
+        `wait_s` becomes the time until the hold and the rate allow a start, and `Admission` also sets it for a batch.
+        That start `is_reserved` if no other queue may use it. Otherwise `next_turn` may name the queue that gets it.
+        """
         self.limiter = limiter = limiter.seen_from(self.queue)
         self.wait_s = limiter.wait_s
         self.is_reserved = not limiter.ahead and limiter.queue != self.queue
@@ -71,18 +76,21 @@ class QueueLimit:
         return self.was_full or self.limiter.first_other(self.queue) is not None
 
     def available(self, wanted: int) -> int:
-        """Return how many of these starts the limiter allows."""
+        """Return how many starts the limiter allows, up to `wanted`."""
         return self.limiter.available(self.quota, wanted)
 
     def _turn_of(self, other: WaitingQueue, limiter: Limiter) -> NextTurn | None:
-        """If the concurrency is used up, the end of a run passes the turn on instead."""
+        """Return another queue's turn, or None if the concurrency is used up. The end of a run then wakes it."""
         concurrency = self.quota.concurrency
         if concurrency and len(limiter.permits) >= concurrency:
             return None
         return NextTurn(other.queue, limiter.seen_from(other.queue).wait_s, is_timed=not concurrency)
 
     def reserve_until(self) -> datetime | None:
-        """After a refusal, return until when to have a permit reserved, if other queues use the limit too."""
+        """Return until when to reserve a permit for this queue after a refusal.
+
+        Returns None if no other queue uses the limit, or if this one has reserved a permit recently.
+        """
         limiter = self.limiter
         is_unused = not (limiter.queue or limiter.queues)
         is_alone = (is_unused or limiter.queue == self.queue) and not limiter.first_other(self.queue)
@@ -92,7 +100,7 @@ class QueueLimit:
         return until if not is_alone and not is_recent else None
 
     def pass_turn(self) -> bool:
-        """Pass on a turn for which the queue has nothing to claim. Returns whether it has a reservation to give up."""
+        """Give the turn to the next waiting queue, if any. Returns whether this one has a reservation to cancel."""
         limiter = self.limiter
         other = limiter.first_other(self.queue)
         if other is None:
