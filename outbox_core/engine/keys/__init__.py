@@ -1,1 +1,5 @@
-"""Ordering keys and unique keys: their model, stored form and queries."""
+"""Run the effects of an ordering key one at a time, and merge the calls of a unique key into one task.
+
+Start with `ordering_mongo.py` and `unique_mongo.py`. `staged.py` covers the calls that an application makes in a
+transaction, and `named.py` those whose senders cannot compute the keys.
+"""

@@ -1,8 +1,11 @@
-"""Calls whose senders could not compute their keys, usually because they know the task only by its name.
+"""Describe calls by name: calls whose senders could not compute their keys, usually because they lack the task's code.
 
 Such a call is stored as an ordinary one, with the position that it would have in an ordering key. It costs nothing more
-unless its task has keys. A worker that claims it then gives their keys to all such calls of the tenant, in the order of
-their positions, instead of running it. That includes calls which other workers have claimed for the same purpose.
+unless its task has keys.
+
+Suppose that a service sends `sync_order` by name three times, and that the task has an ordering key. Worker A claims
+the second call. Instead of running it, A gives keys to all three calls, in the order of their positions. This includes
+the first call even if worker B has claimed it for the same purpose. Each tenant's calls are handled separately.
 """
 
 from __future__ import annotations
@@ -19,9 +22,9 @@ class Named(NamedTuple):
     """What the sender knew about a call's keys."""
 
     options: tuple[str, ...] = ()
-    """The names of the call's own options for keys, which the sender has applied."""
+    """The names of the key options that were given with the call itself, and that the sender has applied."""
     may_merge: bool = False
-    """Whether nothing waits for the call's own id."""
+    """Whether the call may be merged into another task, because nothing waits for its id."""
     held_keys: tuple[str, ...] = ()
     """The ordering keys of the tasks that wait for the call."""
 
@@ -34,7 +37,7 @@ def named_field(named: Named | None) -> dict[str, Any]:
 
 
 def read_named(fields: Mapping[str, Any]) -> Named:
-    """Read `named_field` among other fields. What is damaged has its default."""
+    """Read the result of `named_field` from a document or row. A damaged value gets its default."""
     stored = fields.get(NAMED)
     if not isinstance(stored, dict):
         return Named()

@@ -1,4 +1,4 @@
-"""The stored form of calls by name, and the update that gives one its keys; see `engine/keys/named.py`."""
+"""Build the stored fields of a call by name, and the update that gives it its keys; see `named.py`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.protocols import CallKeys
 
 NAMED_POSITION = "named_position"
-"""The field of a call by name that has not been given its keys."""
+"""The field with the position of a call by name. It is removed when the call is given its keys."""
 
 LACKS_KEYS = {NAMED_POSITION: {"$gt": 0}, "state": {"$in": [state.value for state in UNFINISHED]}}
 """The filter of the index `named`, which a query must include to use it. Changing it needs a schema step."""
@@ -33,7 +33,10 @@ _MAX_LEAD_MICROSECONDS = 10_000_000
 
 
 class _Positions:
-    """Times in microseconds, as in an ordering key. They increase although the estimate of the time may step back."""
+    """A source of positions, which are times in microseconds, as in an ordering key.
+
+    They keep increasing when the estimate of the server time steps back, unless it does so by 10 s or more.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -56,7 +59,7 @@ def named_fields(named: Named, now: datetime) -> dict[str, Any]:
 
 
 def lacks_keys(document: Mapping[str, Any]) -> bool:
-    """Return whether a call by name has not been given its keys. With a damaged position, it runs without them."""
+    """Return whether a call by name has not been given its keys. A call with a damaged position runs without keys."""
     return stored_count(document, NAMED_POSITION) > 0
 
 

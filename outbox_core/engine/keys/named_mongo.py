@@ -1,4 +1,4 @@
-"""Giving their keys to calls by name; see `engine/keys/named.py`."""
+"""Give calls by name their ordering keys and unique keys, on MongoDB; see `named.py`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 _BATCH = 200
 _CLOCK_ERROR_MICROSECONDS = 2_000
-"""A sender's estimate of the server time is early by up to a round trip."""
+"""The tolerance in comparing positions. A sender's estimate of the server time is early by up to a round trip."""
 
 _COUNTERS = "ordering_keys"
 _STARTED = [State.CLAIMED.value, State.DONE.value, State.FAILED.value]
@@ -62,7 +62,7 @@ class NamedCalls(EffectCollections):
             return list(map(StoredEffect, first_batch(found, _BATCH).documents))
 
     def give_keys(self, calls: Sequence[tuple[StoredEffect, CallKeys]], spared_workers: Collection[str]) -> None:
-        """The writes are ordered, so a crash or a concurrent worker never lets a call pass an earlier one."""
+        """Give the calls their keys in order, so that no crash or concurrent worker lets one overtake another."""
         lacks_keys = self._lacks_keys(spared_workers)
         writes = [
             UpdateOne({"_id": call.effect_id, **lacks_keys}, keys_update(call, keys), hint=BY_ID)
@@ -74,7 +74,10 @@ class NamedCalls(EffectCollections):
         self._advance_counters(calls)
 
     def _advance_counters(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> None:
-        """Let `overtaken` see these calls, when another service's worker gives a key to an earlier one."""
+        """Raise each ordering key's counter to the position of its last call.
+
+        Another service's worker may later give the key to an earlier call, and `overtaken` detects that by the counter.
+        """
         last = {self._counter_id(key): _position(call) for call, key in _new_ordering_keys(calls)}
         updates = {
             counter_id: [
@@ -94,7 +97,11 @@ class NamedCalls(EffectCollections):
         return [passed[found["_id"]] for found in self._find(EFFECTS, query, ["_id"], hint=BY_ID, latest=True)]
 
     def _behind_ordered(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> list[StoredEffect]:
-        """A key's counter shows that it has had a later call. That one still waits if an earlier one holds the key."""
+        """Return the calls that a later call with the same ordering key has overtaken.
+
+        The key's counter shows whether it has had a later call. If an earlier call holds the key, the later one is
+        still waiting, and has overtaken nothing.
+        """
         keyed = _new_ordering_keys(calls)
         counters = self._read_field(_COUNTERS, [self._counter_id(key) for _call, key in keyed], "last")
         followed = [(call, key) for call, key in keyed if _is_later(counters.get(self._counter_id(key)), call)]
@@ -126,6 +133,7 @@ class NamedCalls(EffectCollections):
         return join_key(self._tenant, key)
 
     def _lacks_keys(self, spared_workers: Collection[str]) -> dict[str, Any]:
+        """Return the filter for calls that lack keys and are not revoked, suspended or claimed by a spared worker."""
         may_be_running = {"state": State.CLAIMED.value, "claimed_by": {"$in": list(spared_workers)}}
         is_suspended = {"waits_for": {"$exists": True}}
         return {

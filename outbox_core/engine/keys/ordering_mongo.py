@@ -1,10 +1,14 @@
-"""Ordering keys. A unique index lets one effect hold each key, and the others are blocked.
+"""Give each ordering key to one effect at a time, in the order of their positions, on MongoDB.
 
-Every write that adds an effect to a key or frees it also sets `key_changed`, which is cleared only after the key's
-first blocked effect has tried to take it. The sweep finds the flags that a crash leaves.
+The effect that has `key_held` is the key's holder, and a unique index allows only one. The other effects are blocked,
+and the first of them is the key's head.
 
-A backfill's effect that holds a key takes the rank of a live effect that waits for the key. Otherwise that one would
-wait for most of the backfill.
+Every write that adds an effect to a key or frees the key also sets the flag `key_changed`. The flag is cleared only
+after the head has tried to get the key. If worker A stores the holder's outcome and dies before it unblocks the head,
+the flag therefore remains, and worker B's poll or the periodic sweep finds it.
+
+If the holder belongs to a backfill and a live effect waits for the key, the holder gets the live effect's rank.
+Otherwise the live effect would wait for most of the backfill.
 """
 
 from __future__ import annotations
@@ -59,7 +63,7 @@ class _Counter(NamedTuple):
 
 
 class Ordering(EffectCollections):
-    """Passes each ordering key to its next effect."""
+    """The store's methods that allocate positions in ordering keys, and give each free key to its next effect."""
 
     def unblock(
         self, effect_ids: Collection[str] = (), announce: Callable[[DueEffect], object] = lambda _: None
@@ -74,7 +78,10 @@ class Ordering(EffectCollections):
     def _unblock(
         self, effect_ids: Collection[str], announce: Callable[[DueEffect], object], *, check_all: bool
     ) -> Unblocked:
-        """Only unique tasks are checked for locks, until a write has waited for too long."""
+        """Give the free keys of flagged effects to their heads, skipping the effects that a transaction has locked.
+
+        Only unique tasks are checked for locks, unless `check_all` is set because an earlier try has timed out.
+        """
         named = {"_id": {"$in": list(effect_ids)}} if effect_ids else {}
         # The session keeps each read at least as recent as the first, across a failover.
         with translated(), self._database.client.start_session(causal_consistency=True) as session:
@@ -89,7 +96,7 @@ class Ordering(EffectCollections):
             locked = list(locked_among(self._effects, self._tenants, ids_of([*candidates, *changed])))
         else:
             locked = list(self._locked(candidates))
-        # The flags of these keys stay for the next check.
+        # These keys keep their flags, so that they are checked again.
         postponed = behind_staged | {_key_of(one) for one in candidates if one["_id"] in locked}
         ready = [one for one in candidates if _key_of(one) not in postponed]
         watched = {one["_id"] for one in behind_backfill}
@@ -124,9 +131,10 @@ class Ordering(EffectCollections):
         return pending
 
     def _changed(self, named: Mapping[str, Any], session: ClientSession) -> tuple[list[Any], set[StagedKey]]:
-        """Return the effects whose keys must be checked, and the staged work among those with the flag.
+        """Return the flagged effects whose keys must be checked and, separately, the keys of flagged staged work.
 
-        Staged work keeps its flag, so a backlog of it is left out of a further read. Otherwise it would hide the rest.
+        Staged work keeps its flag, so a backlog of it could fill every read and hide the other effects. If it fills
+        one, the read is repeated without those keys.
         """
         limit = self._limits.command_rows
         effects = self._effects.with_options(codec_options=TOLERANT)
@@ -162,9 +170,9 @@ class Ordering(EffectCollections):
         return [{**one, **head} for one in found for head in one["next"]]
 
     def _clear_flags(self, changed: Sequence[Mapping[str, Any]], still_blocked: Sequence[Mapping[str, Any]]) -> None:
-        """Clear the flags that were read. An effect that has moved on since then has set its flag again.
+        """Clear the flags that were read. An effect that has changed since then has set its flag again, and keeps it.
 
-        The same command raises the ranks of the holders for which effects are `still_blocked`.
+        The same command raises the rank of each backfill's holder for which an effect is `still_blocked`.
         """
         groups: dict[str, list[Mapping[str, Any]]] = defaultdict(list)
         for effect in changed:
@@ -248,6 +256,7 @@ class Ordering(EffectCollections):
         return [next(positions[counter]) if counter else 0 for counter in counters]
 
     def _advance_beside(self, transaction: Transaction, counts: Mapping[_Counter, int]) -> dict[_Counter, int]:
+        """Advance the counters outside the transaction, so that it does not lock them."""
         if not counts:
             return {}
         take_snapshot(transaction)
@@ -277,8 +286,8 @@ def _key_of(effect: Mapping[str, Any]) -> tuple[str, str]:
 def _must_watch_holder(head: Mapping[str, Any]) -> bool:
     """Return whether a key's first blocked effect keeps its flag, because a backfill's effect holds the key.
 
-    A live one keeps it until the holder has its rank. Any keeps it while the holder is claimed, because `leave_key`
-    sets no flag, and its transaction may have begun before this effect was stored.
+    A live effect keeps its flag until the holder has been given its rank. Every effect keeps it while the holder is
+    claimed, because `leave_key` sets no flag, and its transaction may have begun before this effect was stored.
     """
     if not head.get("holder"):
         return False
@@ -286,13 +295,16 @@ def _must_watch_holder(head: Mapping[str, Any]) -> bool:
 
 
 def _still_waiting(blocked: Mapping[str, Any]) -> dict[str, Any]:
-    """Match a blocked effect, unless it has moved to another key since it was read."""
+    """Return a filter that matches a blocked effect, unless it has moved to another key since it was read."""
     tenant_id, key = _key_of(blocked)
     return {**edge_filter(UNBLOCK, tenant_id, [blocked["_id"]]), "ordering_key": key}
 
 
 def _raise_holders_rank(blocked: Mapping[str, Any]) -> UpdateMany:
-    """A claimed holder is left alone, because a write would abort the transaction of its run."""
+    """Return the update that gives a blocked effect's rank to its key's holder, if that belongs to a backfill.
+
+    A claimed holder is not changed, because a write would abort the transaction of its run.
+    """
     tenant_id, key = _key_of(blocked)
     holder = {"tenant_id": tenant_id, "ordering_key": key, "key_held": True}
     query = {**holder, "rank": BACKFILL_RANK, "state": {"$ne": State.CLAIMED.value}}

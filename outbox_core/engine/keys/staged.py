@@ -1,6 +1,6 @@
-"""Staged work: the unique calls and published events that a worker completes after their transaction has committed.
+"""Define staged work: unique calls and published events that a worker completes after their transaction commits.
 
-Merging a call changes a stored task, and numbering an event holds up the tenant's later events. So an application's
+Merging a call changes a stored task, and numbering an event delays the tenant's later events. So an application's
 transaction does neither, and only inserts a blocked effect. A unique call is stored as its own task, and an event as a
 call of `outbox.relay`. Both have an ordering key, so a worker of release 0.4.0 runs them in order as ordinary tasks.
 """
@@ -14,23 +14,23 @@ from outbox_core.common.ids import join_key
 from outbox_core.engine.model.flow import OrderingKey
 
 RELAY = "outbox.relay"
-"""The task that holds a staged event, or a row of a SQL transaction that could not be stored."""
+"""The task whose call contains a staged event, or a row of a SQL transaction that could not be stored."""
 
 RELAYED = "relayed"
-"""The outcome of staged work that lives on in the log or in another task. Its id then names no task."""
+"""The outcome of staged work that was appended to the log or merged into another task. Its id then names no task."""
 
 RELAYED_KEPT = timedelta(minutes=1)
-"""How long such an effect stays, so that a write which is repeated after a lost response finds it."""
+"""How long a RELAYED effect is kept, so that a write which is repeated after a lost response finds it."""
 
 _STAGED = "#staged"
 EVENTS_KEY = OrderingKey(join_key(_STAGED, "events"), blocks=False)
 
 UNMERGED = "+"
-"""Begins the `unique_key` of a staged call, so that no other call is merged into it."""
+"""The prefix of a staged call's `unique_key`. It keeps other calls from being merged into the staged one."""
 
 
 class StagedKey(NamedTuple):
-    """A tenant's staged calls with one unique key or, without a key, its staged events."""
+    """Identifies a tenant's staged calls with one unique key or, without a key, its staged events."""
 
     tenant_id: str
     unique_key: str = ""

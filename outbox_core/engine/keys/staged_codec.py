@@ -1,4 +1,4 @@
-"""The stored form of staged calls, and the updates that end the staging of an effect."""
+"""Read staged calls from their documents, and build the updates that end an effect's staging; see `staged.py`."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ _CALL_FIELDS = ("merge", "unique_key", "debounce_key", "chunks", "origin", "plac
 
 
 class StagedBatch(NamedTuple):
-    """As much staged work as one write should take, and whether that is all."""
+    """As many staged documents as fit in one write. If it `is_complete`, there are no others."""
 
     documents: list[dict[str, Any]]
     is_complete: bool
 
 
 def first_batch(documents: Iterable[dict[str, Any]], limit: int) -> StagedBatch:
-    """Take documents until there are `limit`, or their messages are too large for one write."""
+    """Return the first documents, stopping at `limit` or once their messages fill one write."""
     taken = []
     size = 0
     for document in documents:
@@ -75,7 +75,7 @@ def decode_staged_call(document: Mapping[str, Any]) -> NewTask:
 
 
 def relayed_update(*, has_own_key: bool) -> list[dict[str, Any]]:
-    """Return the update that ends staged work which is stored elsewhere now. Nothing of its content remains."""
+    """Return the update that ends staged work once it is stored elsewhere, and removes its content."""
     kept_ms = RELAYED_KEPT // timedelta(milliseconds=1)
     fields: dict[str, Any] = dict.fromkeys(_CALL_FIELDS, "$$REMOVE")
     fields |= {"bot_id": RELAY, "message": "", "expires_at": {"$add": [NOW, kept_ms]}}

@@ -1,4 +1,8 @@
-"""Merging the unique calls that were staged, after their transactions have committed."""
+"""Merge staged unique calls after their transactions have committed, on MongoDB; see `staged.py`.
+
+One transaction reads a batch of staged calls in order. Each call is either merged into an unfinished task and ended, or
+becomes a task itself. If the worker dies before the commit, the calls remain staged.
+"""
 
 from __future__ import annotations
 
@@ -50,13 +54,13 @@ if TYPE_CHECKING:
 
 _BATCH = 200
 _EXPECTED_RECEIPT = timedelta(hours=1)
-"""How long a receipt is kept if the sender of its call has the task's own id."""
+"""How long a receipt is kept if the call was merged into the task whose id its sender was given."""
 
 _DAMAGE = (LookupError, TypeError, ValueError, AttributeError)
 
 
 class _Merge(NamedTuple):
-    """A call, the task that takes it, and the fields of that task which change."""
+    """A call, the task into which it is merged, and the fields of that task which change."""
 
     call: NewTask
     task: dict[str, Any]
@@ -73,6 +77,7 @@ class _Plan:
     due: list[DueEffect] = field(default_factory=list)
     ordered_tenants: set[str] = field(default_factory=set)
     ended: list[Document] = field(default_factory=list)
+    """The documents of the staged calls that are merged into other tasks."""
     calls: list[NewTask] = field(default_factory=list)
     merged: dict[str, str] = field(default_factory=dict)
 
@@ -104,10 +109,10 @@ class StagedCalls(UniqueWrites):
         )
 
     def _read_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> StagedBatch:
-        """Return the first staged calls. Each has `key_in_use` if its key's newest task may be unfinished.
+        """Return the first staged calls, each with the added fields `key_in_use` and `revocations`.
 
-        Each also has the `revocations` of its id. Most calls become a task at once, and so their keys need no
-        further read.
+        `key_in_use` is not empty if the key's newest task may be unfinished. For most calls it is empty, so they become
+        tasks without a further read of their keys. `revocations` has the revocations of the call's id.
         """
         names = {"$in": [unmerged(key.unique_key) for key in keys], "$gt": ""}
         unique_key = {"$convert": {"input": "$merge.key", "to": "string", "onError": "", "onNull": ""}}
@@ -131,7 +136,10 @@ class StagedCalls(UniqueWrites):
     def _plan(
         self, plan: _Plan, state: KeyState, documents: Sequence[Document], now: datetime, transaction: Transaction
     ) -> None:
-        """Apply the calls in order. One that no task takes becomes the task for those that follow."""
+        """Add one key's staged calls to the plan, in order.
+
+        A call that cannot be merged becomes a task, into which the following calls may be merged.
+        """
         tasks = [dict(task) for task in (*state.tasks, *self._expected_tasks(state, documents, transaction))]
         changes: dict[str, dict[str, Any]] = defaultdict(dict)
         receiver = None
@@ -162,7 +170,7 @@ class StagedCalls(UniqueWrites):
     def _expected_tasks(
         self, state: KeyState, documents: Sequence[Document], transaction: Transaction
     ) -> list[Document]:
-        """Read the unfinished tasks that the senders have found, unless they are known already."""
+        """Read the unfinished tasks whose ids the calls' senders were given, unless they have been read already."""
         known = {task["event_id"] for task in (*state.tasks, *documents)}
         expected = {_expected_id(document) for document in documents} - known - {""}
         ids = [task_key(state.key.tenant_id, task_id) for task_id in sorted(expected)]
@@ -170,7 +178,7 @@ class StagedCalls(UniqueWrites):
         return [task for task in found if self._takes_calls(task, transaction)]
 
     def _write_plan(self, plan: _Plan, now: datetime, transaction: Transaction) -> None:
-        """A new task writes its key, so that it conflicts with any other transaction that adds one."""
+        """Make the plan's writes. A new task writes its key, to conflict with any other transaction that adds one."""
         writes: list[UpdateOne | UpdateMany] = [*plan.tasks]
         for has_own_key in (False, True):
             ids = [one["_id"] for one in plan.ended if _has_own_key(one) == has_own_key]
@@ -193,7 +201,7 @@ class StagedCalls(UniqueWrites):
 def _merge_of(document: Document, tasks: Sequence[dict[str, Any]]) -> _Merge | None:
     """Return how a staged call is merged, or None if it must be a task of its own.
 
-    A debounce and an expiry count from the call. A task that has started is not changed.
+    A debounce and an expiry count from the time of the call, not of the merge. A task that has started is not changed.
     """
     if document.get("received"):  # Its signals would be lost.
         return None
@@ -211,9 +219,11 @@ def _merge_of(document: Document, tasks: Sequence[dict[str, Any]]) -> _Merge | N
 
 
 def _has_later_call(task: Document, unique: Unique, called_at: datetime) -> bool:
-    """Return whether a debounced task has taken a call that was made after a staged one, and so keeps its arguments.
+    """Return whether a debounced task has the arguments of a call that was made after a staged one.
 
-    A sender does not see a staged call that has not committed, and one of release 0.4.0 sees none.
+    Suppose that sender A stages a call, and sender B calls with the same key before A commits. B cannot see A's call,
+    so B's is merged first, and A's older arguments must not replace B's. A sender of release 0.4.0 does not see even
+    the staged calls that have committed.
     """
     calls = task.get("merged_calls", 0)
     was_staged = "merge" in task or task.get("last_staged") == calls
@@ -222,6 +232,7 @@ def _has_later_call(task: Document, unique: Unique, called_at: datetime) -> bool
 
 
 def _plan_own_task(plan: _Plan, document: Document) -> None:
+    """Plan the update that turns a staged call into an ordinary unique task."""
     key = cast("StagedKey", StoredEffect(document).staged_key)
     update = [] if _has_own_key(document) else unstage_update()
     fields = {"unique_key": {"$literal": key.unique_key}, "merge": "$$REMOVE", "last_staged": 0, "updated_at": NOW}
@@ -239,7 +250,7 @@ def _was_revoked(document: Document) -> bool:
 
 
 def _plan_revoked_task(plan: _Plan, document: Document) -> None:
-    """Make a staged call a task that takes no others, and that a worker drops at once."""
+    """Plan to turn a staged call into a revoked task without a unique key, which a worker drops at once."""
     queue = unlimited_queue(stored_text(document, "queue"))
     update = [] if _has_own_key(document) else unstage_update()
     unmerged_fields = {"$set": {"unique_key": "$$REMOVE", "merge": "$$REMOVE"}}
@@ -249,7 +260,7 @@ def _plan_revoked_task(plan: _Plan, document: Document) -> None:
 
 
 def _plan_announcement(plan: _Plan, task: Document, now: datetime) -> None:
-    """No change stream announces an update."""
+    """Plan to tell workers about a new or changed task, because no change stream announces these updates."""
     if _has_own_key(task):
         plan.ordered_tenants.add(task["tenant_id"])
         return
@@ -259,6 +270,7 @@ def _plan_announcement(plan: _Plan, task: Document, now: datetime) -> None:
 
 
 def _has_own_key(task: Document) -> bool:
+    """Return whether a task has an ordering key other than the one that it was given for staging."""
     ordering_key = stored_text(task, "ordering_key")
     return bool(ordering_key) and not is_staging_key(ordering_key)
 

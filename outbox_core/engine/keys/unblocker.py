@@ -1,4 +1,4 @@
-"""Pass free ordering keys to their next effects."""
+"""Run the worker's thread that gives each free ordering key to the next effect that waits for it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Unblocker:
-    """Serves the tenants of the blocked effects that are announced to this worker, or that no worker has handled."""
+    """The loop that unblocks effects, in the tenants that are announced to this worker or that no worker handles."""
 
     def __init__(self, store: EngineStore, runtime: EngineRuntime, pool: Pool, peers: Peers) -> None:
         self._store = store
@@ -33,7 +33,7 @@ class Unblocker:
         self.loop.wake()
 
     def note_polled(self, polled: Polled) -> None:
-        """Take the result of a poll."""
+        """Add the tenants in which a poll found changed keys, if those seem neglected or no worker listens for them."""
         for tenant_id, neglected in polled.blocked.items():
             if neglected or not any(
                 self._peers.members(self._peers.queue_topic(one)) for one in self._pool.duties().queues

@@ -1,6 +1,7 @@
-"""The options by which the calls of one unique key become one task.
+"""Convert the options of a unique call to and from their stored form.
 
-A call from an application's transaction is staged, and merged after its commit.
+The calls of one unique key are merged into one task (`unique_mongo.py`). A call from an application's transaction is
+merged only after the commit (`staged.py`), so its options are stored with it until then.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def read_unique(fields: Mapping[str, Any]) -> Unique:
 
 
 def receipt_key(call_id: str) -> str:
-    """Return the key of the stored value that holds the effect id of the task that a relayed call was merged into."""
+    """Return the key of a call's receipt, the stored value with the effect id of the task that it was merged into."""
     return f"outbox-merged-{call_id}"
 
 

@@ -1,4 +1,4 @@
-"""The stored fields of a unique task, and how a further call changes them.
+"""Compute the stored fields of a unique task, and how they change when a further call is merged into it.
 
 The store applies `merged_fields` in a write that conflicts with the task's claim, so a call is merged only into a run
 that starts afterwards.
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask, Origin, Unique
 
 STARTED = ("may_have_run", "attempts", "retries", "waiting_since", "waits_for", "steps", "replacement")
-"""A waiting task that has none of these has never run. Release 0.4.0 does not write `may_have_run`."""
+"""The fields that show that a waiting task has run before. Release 0.4.0 does not write `may_have_run`."""
 
 
 def waits(task: Mapping[str, Any]) -> bool:
@@ -48,7 +48,10 @@ def key_fields(call: NewTask, now: datetime) -> dict[str, Any]:
 
 
 def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> dict[str, Any]:
-    """Return the fields of a waiting task that a further call changes. The count makes it always a write."""
+    """Return the fields of a waiting task that change when a further call is merged into it.
+
+    `merged_calls` always changes, so the update is always a write, and conflicts with a concurrent claim.
+    """
     fields: dict[str, Any] = {"merged_calls": waiting.get("merged_calls", 0) + 1, "updated_at": now}
     own = expires_of(call, now)
     earlier = expiry(waiting["created_at"], json.loads(waiting["message"]).get("expires"))
@@ -87,7 +90,10 @@ def is_superseded_by(task: Mapping[str, Any], later: Mapping[str, Any]) -> bool:
 
 
 def _has_newer_data(task: Mapping[str, Any], seq: int, *, is_backfilled: bool) -> bool:
-    """Compare a task with an event. A direct call has no number, but it is newer than any backfilled event."""
+    """Return whether a task's arguments are newer than the event with the number `seq`.
+
+    A direct call has no number, but it is newer than any backfilled event.
+    """
     origin = task.get("origin") or {}
     may_be_direct = not origin or origin.get("shared")
     if is_backfilled and may_be_direct and not _is_backfilled(task):
@@ -96,7 +102,7 @@ def _has_newer_data(task: Mapping[str, Any], seq: int, *, is_backfilled: bool) -
 
 
 def _fields_of_arguments(waiting: Mapping[str, Any], call: NewTask, *, is_shared: bool) -> dict[str, Any]:
-    """Return the other fields that change when a waiting task takes a call's message."""
+    """Return the other fields that change when a call's message replaces that of a waiting task."""
     fields: dict[str, Any] = {}
     if call.origin:
         fields["origin"] = call.origin._replace(shared=is_shared)._asdict()
@@ -112,7 +118,7 @@ def _fields_of_arguments(waiting: Mapping[str, Any], call: NewTask, *, is_shared
 
 
 def _is_backfilled(waiting: Mapping[str, Any]) -> bool:
-    """The holder of an ordering key may have been given a live rank, but it keeps its position."""
+    """Return whether a task belongs to a backfill. Its position shows this even if it was given a live rank."""
     return bool(waiting.get("rank") == BACKFILL_RANK or waiting.get("position", 0) >= BACKFILL_POSITIONS)
 
 
@@ -125,7 +131,10 @@ def _as_live_work(waiting: Mapping[str, Any], call: NewTask) -> dict[str, Any]:
 
 
 def _shared(waiting: Mapping[str, Any], call: NewTask) -> dict[str, Any]:
-    """Free a task from the pause of one of its callers. If another pause applies, its claim finds that."""
+    """Return the fields that mark a task as having several callers, so that pausing one of them does not stop it.
+
+    A paused task becomes pending. If another pause applies to it, its claim pauses it again.
+    """
     origin = waiting.get("origin") or cast("Origin", call.origin)._asdict()
     resumed = {"state": State.PENDING.value} if waiting.get("state") == State.PAUSED else {}
     return {"origin": {**origin, "shared": True}, **resumed}
@@ -137,6 +146,7 @@ def expires_of(call: NewTask, now: datetime) -> datetime | None:
 
 
 def _debounced_start(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> datetime:
+    """Return when a debounced task is due after a further call."""
     requested = now + replace(call, unique=None).delay(now)
     if not unique.debounce:
         return requested

@@ -1,4 +1,8 @@
-"""What a unique key holds: its last writes, the tasks that may take its calls, and its staged calls."""
+"""Read and write the state of unique keys on MongoDB.
+
+Each key has a document that lists its latest writes and names its newest task. From there, a read finds the tasks into
+which a call may be merged, and the key's staged calls, which still wait to be merged.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ if TYPE_CHECKING:
 UNIQUE_KEYS = "unique_keys"
 
 RECEIPTS = 100
-"""A key remembers this many writes, so that one that is repeated after a lost response changes nothing."""
+"""How many writes a key remembers, so that a write which is repeated after a lost response changes nothing."""
 
 TASK_FIELDS = [
     "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
@@ -52,15 +56,15 @@ class KeyState:
     receipts: list[list[str]] = field(default_factory=list)
     """Pairs of a write's id and its task's id, oldest first."""
     knows_newest: bool = False
-    """Whether the task of the last write has been looked up. It has not if the key is new or has expired."""
+    """Whether the task of the last write has been looked up. It is False if the key is new or has expired."""
     tasks: list[Document] = field(default_factory=list)
-    """The unfinished tasks that may take calls, newest first."""
+    """The unfinished tasks into which calls may be merged, newest first."""
     staged_id: str = ""
     """The id of one of its staged calls, if it has any."""
 
 
 class KeyWrite(NamedTuple):
-    """A write whose calls have gone to one task."""
+    """The record that one write's calls with a unique key have become, or were merged into, one task."""
 
     key: StagedKey
     write_id: str
@@ -80,7 +84,7 @@ class UniqueKeys(RelativeWrites):
     """The reads and writes of unique keys."""
 
     def _note_writes(self, writes: Sequence[KeyWrite], now: datetime, transaction: Transaction) -> None:
-        """Write the keys, which makes the transaction conflict with any other that does."""
+        """Record the writes in their keys' documents. Two transactions that write the same key then conflict."""
         earlier = {"$cond": [{"$isArray": "$receipts"}, "$receipts", []]}
         updates = []
         for key, write_id, task_id in writes:
@@ -117,7 +121,7 @@ class UniqueKeys(RelativeWrites):
         return {state.key: state for state in by_id.values()}
 
     def _search_tasks(self, states: Sequence[KeyState], transaction: Transaction) -> None:
-        """Give each key all its unfinished tasks, and a staged call if it has any.
+        """Fill in each state with all the key's unfinished tasks, and one of its staged calls if it has any.
 
         One command usually finds both. A key can have any number of staged calls, so they are not all read.
         """
@@ -142,7 +146,7 @@ class UniqueKeys(RelativeWrites):
                 state_of_task.tasks.append(task)
 
     def _refresh(self, states: Sequence[KeyState]) -> None:
-        """Read the keys' tasks again, outside a transaction whose snapshot may be old and which will not write them."""
+        """Read the keys' tasks again outside the transaction, whose snapshot may be old. It will not write them."""
         ids = [task["_id"] for state in states for task in state.tasks]
         ids += [task_key(state.key.tenant_id, state.staged_id) for state in states if state.staged_id]
         if not ids:
@@ -156,6 +160,7 @@ class UniqueKeys(RelativeWrites):
                 state.staged_id = ""
 
     def _takes_calls(self, task: Document, transaction: Transaction | None) -> bool:
+        """Return whether calls may be merged into a task: it has a unique key, and is neither revoked nor finished."""
         return (
             bool(task.get("unique_key"))
             and not task.get("revoked")

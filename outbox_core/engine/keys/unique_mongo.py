@@ -1,11 +1,14 @@
-"""Merging unique and debounced calls into stored tasks.
+"""Merge unique and debounced calls into stored tasks, on MongoDB.
 
-A transaction writes its key's document in `unique_keys`, so two with one key conflict and never both add a
-task. No index is unique, and only its state decides whether a task takes further calls: workers free nothing.
+A transaction writes its key's document in `unique_keys`. If senders A and B both call `reindex` with one key, their
+transactions thus conflict, and cannot both add a task. No index is unique, and only a task's state decides whether
+further calls are merged into it, so a worker has no key to free when the task ends.
 
-A staged call writes neither, and while its key has one, later calls are staged too, so that they keep their order.
+A staged call (`staged.py`) writes neither the key's document nor an existing task. While a key has a staged call, its
+later calls are staged too, so that they keep their order.
 
-The sender of a relayed call knows only the call's own id. If it is merged, a receipt leads from that id to the task.
+The sender of a relayed call, such as one from a SQL transaction, knows only the call's own id. If the call is merged, a
+stored value, its receipt, leads from that id to the task.
 """
 
 from __future__ import annotations
@@ -69,7 +72,7 @@ class Merging:
     expected: dict[str, str] = field(default_factory=dict)
     """See `Enqueued.expected`."""
     inserts: dict[str, NewTask] = field(default_factory=dict)
-    """The calls that are stored, in the form in which they are."""
+    """The calls to insert, as changed by merging or staging."""
     key_writes: list[KeyWrite] = field(default_factory=list)
     task_changes: list[Document] = field(default_factory=list)
 
@@ -105,7 +108,7 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         by_key: Mapping[StagedKey, Sequence[NewTask]],
         transaction: Transaction,
     ) -> None:
-        """Search for the tasks of keys whose last write does not decide, and refresh the keys of staged calls."""
+        """Search for the tasks of the keys that `_needs_search` selects, and refresh the keys of staged calls."""
         undecided = [state for state in states.values() if _needs_search(state, by_key[state.key])]
         if undecided:
             self._search_tasks(undecided, transaction)
@@ -113,7 +116,10 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         self._refresh(staged)
 
     def _still_to_merge(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> Sequence[NewTask]:
-        """Leave out the relayed calls that have a receipt. One that was revoked becomes a task of its own."""
+        """Return the tasks without the relayed calls that have a receipt, because those are merged already.
+
+        A revoked call loses its unique key, and so becomes a separate task.
+        """
         relayed = [task for task in tasks if task.unique and task.relayed]
         if not relayed:
             return tasks
@@ -138,7 +144,7 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         return {one["_id"] for one in self._find_in(transaction, EFFECTS, query, ["_id"])} if ids else set()
 
     def merge_at_once(self, call: NewTask) -> Enqueued | None:
-        """Transactions on one key abort each other. These writes are only made in turn."""
+        """Merge a call with one update. Transactions on one key abort each other, whereas updates only take turns."""
         unique = unique_of(call)
         key = StagedKey(self._tenant, unique.key)
         for _ in range(_AT_ONCE_TRIES):
@@ -159,7 +165,7 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         return None
 
     def _merge_once(self, query: Document, update: Sequence[Document], call_id: str) -> bool:
-        """After a lost response, the task shows whether it has taken the call."""
+        """Update the task, and return whether the call was merged. After a lost response, read the task to tell."""
         try:
             return self._update(query, update)
         except TransientError:
@@ -167,7 +173,11 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
             return call_id in retry_transient(self._clock, deadline, partial(self._merged_ids, query["_id"]["$in"]))
 
     def _merged_ids(self, effect_ids: Sequence[str]) -> Sequence[str]:
-        """A majority snapshot may lack a write that will stay, and a local read may show one that will not."""
+        """Return the ids of the calls that `merge_at_once` has most recently merged into a task.
+
+        The read is linearizable. A majority read may miss a write that will survive a failover, and a local read may
+        show one that will not.
+        """
         effects = self._effects.with_options(read_concern=LINEARIZABLE)
         with translated():
             task = effects.find_one(self._with_ids(effect_ids), ["merged_ids"], hint=BY_ID) or {}
@@ -230,7 +240,10 @@ def _tasks_to_insert(tasks: Sequence[NewTask], merging: Merging) -> list[NewTask
 
 
 def _needs_search(state: KeyState, calls: Sequence[NewTask]) -> bool:
-    """The task of the last write usually decides, so that a call does not read all the tasks that are retrying."""
+    """Return whether all of a key's unfinished tasks must be read.
+
+    The task of the last write is usually enough, which saves a call from reading all the tasks that are retrying.
+    """
     return not state.knows_newest or (not state.tasks and unique_of(calls[0]).until_finished)
 
 
@@ -250,7 +263,10 @@ def _merge_new_calls(
 
 
 def _merge_key(merging: Merging, state: KeyState, calls: Sequence[NewTask], write_id: str, now: datetime) -> None:
-    """Decide what becomes of the calls of one key. The strictest call decides, because all go to one task."""
+    """Decide whether the calls of one key are staged, merged into a stored task, or combined into a new one.
+
+    All of them go to the same task, so a stored task is used only if every call may be merged into it.
+    """
     stored = next((task for task in state.tasks if _takes_all(task, calls)), None)
     has_started = stored is not None and not waits(stored)
     is_staged = any(unique_of(call).is_staged for call in calls)
@@ -272,7 +288,11 @@ def _takes_all(task: Document, calls: Sequence[NewTask]) -> bool:
 
 
 def _stage(merging: Merging, calls: Sequence[NewTask], likely: Document) -> None:
-    """Store calls for a worker to merge. A sender that does not have its id yet gets that of the likely task."""
+    """Plan to store the calls as staged, for a worker to merge later.
+
+    `likely` is the task into which they will probably be merged. A sender that has no id for its call yet gets the id
+    of that task.
+    """
     task_id = likely["event_id"]
     for call in calls:
         unique = replace(unique_of(call), is_staged=True)
@@ -297,6 +317,7 @@ def _concurrent_update(fields: Document, call: NewTask) -> list[Document]:
 
 
 def _changes(task: Document, calls: Sequence[NewTask], now: datetime) -> Document:
+    """Return a task's ids, and the fields that change when the calls are merged into it in order."""
     changes = {"_id": task["_id"], "tenant_id": task["tenant_id"]}
     for call in calls:
         changes |= merged_fields({**task, **changes}, call, unique_of(call), now)
@@ -304,7 +325,7 @@ def _changes(task: Document, calls: Sequence[NewTask], now: datetime) -> Documen
 
 
 def launch_results(tasks: Sequence[NewTask], merged: Mapping[str, str]) -> list[Document]:
-    """Make the run records of launches name the tasks that their calls were merged into."""
+    """Return the changes that make the run records of launches name the tasks that their calls were merged into."""
     return [
         {
             "_id": launch_id_of(task.tenant_id, task.origin, task.trace),
