@@ -1,10 +1,12 @@
-"""Leave work to the workers that have its code.
+"""Move claimed work that this worker's code cannot run to a queue for the workers that have the right code.
 
-A worker can claim the work for an event that its own `on` does not match, or for a task that it lacks. It moves that
-work to a stored queue which is named after the code that is needed, and ignores that queue for a while. Each time that
-it looks again, it decides anew, so the work still runs if those workers have gone.
+Suppose that `confirm` is renamed to `invoice`, and that worker A still has the old release. Worker B, which has the new
+one, claims a call of `confirm`. B moves the call to a *left queue*, a stored queue that is named after the code that is
+needed, and ignores that queue for a while. A claims the call there. Whenever B looks at the queue again it decides
+anew, so the call is not stranded if A has gone.
 
-A call that names no queue is moved to the default queue of the service that it belongs to.
+The same happens if B has the task, but the event matches only another version of the task's `on`. A call that names no
+queue is moved to the default queue of the service that it belongs to.
 """
 
 from __future__ import annotations
@@ -38,26 +40,33 @@ if TYPE_CHECKING:
 
 
 class LeavingGate(Gate):
-    """Moves the jobs that need other code to the workers that have it."""
+    """The gate that moves the jobs which need other code to the workers that have it."""
 
     def __init__(self, store: Store, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
 
     def redirect(self) -> Redirect:
-        """Return the function that decides for one claim."""
+        """Return the function that decides where each job of one claim belongs."""
         return Leaving(self._store, self._runtime).outcome
 
 
 class Leaving:
-    """The decisions for one claim. Work that this worker's code subscribes to usually costs no command."""
+    """Decides which jobs of one claim belong to other workers.
+
+    It reads the workers' reports and the declarations at most once. Work that this worker's code subscribes to usually
+    costs no command.
+    """
 
     def __init__(self, store: Store, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
 
     def outcome(self, job: Job) -> Rerouted | None:
-        """Return the outcome that leaves a job to other workers, or None if it stays. May raise TransientError."""
+        """Return the outcome that moves a job to other workers' queue, or None if this worker keeps it.
+
+        May raise TransientError.
+        """
         effect = job.effect
         if owner := queue_of_owner(self._store, self._runtime, effect):
             return Rerouted(Placement(moved_queue(effect.queue, owner), effect.rank))
@@ -65,16 +74,20 @@ class Leaving:
             if code := self._needed_code(job):
                 queue = left_queue(effect.queue, code)
                 self._ignore(queue, job)
-                if code == effect.name and is_separate(effect.queue):  # Its workers move it back there.
+                if code == effect.name and is_separate(effect.queue):  # The task's workers move it back there.
                     self._ignore(effect.queue, job)
                 return Rerouted(Placement(queue, effect.rank))
         return None
 
     def _ignore(self, queue: str, job: Job) -> None:
+        """Stop this worker from claiming from a stored queue for a while."""
         self._runtime.controls.note_unknown(self._runtime.named_queue(queue), job.claimed_at)
 
     def _needed_code(self, job: Job) -> str:
-        """Return the token of the `on`, or else the name of the task, that the job needs and this worker lacks."""
+        """Return the name of the task, or the token of the `on`, that the job needs and this worker lacks.
+
+        Returns "" if this worker should keep the job.
+        """
         effect = job.effect
         if self._runtime.bots.get(effect.name) or (effect.call and effect.call.revoked):
             return ""
@@ -90,16 +103,22 @@ class Leaving:
         return self._matching_version(effect, attributes)
 
     def _others_have(self, effect: Effect) -> bool:
+        """Return whether a live worker of the effect's queue has its code. For a match, a dead worker counts too."""
         if any(effect.name in (*worker.tasks, *worker.bots) for worker in self._consumers(effect)):
             return True
-        # Passing a match over would delay it after its workers have restarted.
+        # Otherwise the match would be postponed, and would run late after the task's workers have restarted.
         return effect.call is None and any(effect.name in one.tasks for one in self._workers if not one.alive)
 
     def _matching_version(self, effect: Effect, attributes: Attributes) -> str:
+        """Return the token of another version of the task's `on` that the event should wait for, or ""."""
         return self._stored_version(effect, attributes) or self._succeeded_version(effect, attributes)
 
     def _succeeded_version(self, effect: Effect, attributes: Attributes) -> str:
-        """A drain can store work just after its version was dropped. The next handover moves it."""
+        """Return the token of a predecessor whose handover will move this work to a successor, or "".
+
+        A drain can store work for `confirm` just after its version was dropped. The next handover gives the event to
+        `invoice`, so the work waits in the left queue until then.
+        """
         tokens = [
             predecessor.token
             for declaration in self._declarations.values()
@@ -111,7 +130,7 @@ class Leaving:
         return tokens[0]
 
     def _may_stay(self, effect: Effect, successors: int) -> bool:
-        """Return whether a handover may pass over a call, now or once other calls have been merged into it."""
+        """Return whether a handover might not move a call, now or once other calls have been merged into it."""
         if effect.call is None:
             return False
         task = self._runtime.tasks.get(effect.name)
@@ -123,6 +142,7 @@ class Leaving:
         return not all(map(is_untouched, stored.values()))
 
     def _stored_version(self, effect: Effect, attributes: Attributes) -> str:
+        """Return the token of a stored version that matches the event, and is served or about to end, or ""."""
         declaration = self._declarations.get(effect.name)
         if declaration is None or not declaration.subscription.enabled:
             return ""
@@ -136,7 +156,10 @@ class Leaving:
         return next(iter(served or ending), "")
 
     def _event_attributes(self, job: Job) -> Attributes | None:
-        """A call has its event as its argument. The log is read only if that is large, or not JSON."""
+        """Return the attributes of the job's event, or None if they are not available.
+
+        A call has its event as its argument, so the log is read only if the argument is large or not JSON.
+        """
         effect = job.effect
         if effect.call is None or effect.call.origin is None:
             return effect.attributes
@@ -147,6 +170,7 @@ class Leaving:
         return event.attributes if isinstance(event, Event) else None
 
     def _consumers(self, effect: Effect) -> list[Worker]:
+        """Return the live workers that consume the effect's Celery queue."""
         return [worker for worker in self._workers if worker.alive and worker.consumes(broker_queue(effect.queue))]
 
     @cached_property
@@ -166,7 +190,10 @@ def _subscription_of(effect: Effect) -> str:
 
 
 def _attributes_in(event: Mapping[str, Any]) -> Attributes:
-    """Read what subscriptions match from the dict that a task gets. A retry may have passed any other value."""
+    """Return the attributes that subscriptions match, from the dict that a task gets as its event.
+
+    Raises LookupError or TypeError if a retry has passed another value instead.
+    """
     snapshot = Snapshot(
         state=str(event["state"]),
         labels=tuple(map(str, event["labels"])),

@@ -1,4 +1,13 @@
-"""Decide which waiting work a handover may move. A successor gets only the event and the `run_once` receipts."""
+"""Decide which waiting work a handover may move to a successor.
+
+When `confirm` is renamed to `invoice`, a *handover* (see `retiring.py`) cancels the waiting work of `confirm`, and
+gives its events to `invoice`, the *successor*. The work is a call, or a *match*, which a worker has yet to turn into a
+call.
+
+The successor gets only the event and the *receipts*, which record the `run_once` writes that a call has made. Work is
+therefore not moved if it has any other state, such as steps, or if the move could repeat or skip such a write.
+`operations/handover.py` carries out the moves.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +34,7 @@ _EDGES_WITHOUT_RUN = {CANCEL.name, RERUN.name, RUN_NOW.name}
 
 
 class Move(NamedTuple):
-    """An event, and the matches and calls that its successors replace in one transaction."""
+    """An event, and the matches and calls for it that one transaction replaces with the successors' work."""
 
     event: Event
     work: Sequence[StoredEffect]
@@ -53,7 +62,10 @@ def successors_for(event: Event, handover: Handover) -> list[Subscription]:
 
 
 def can_move(work: StoredEffect, event: Event, handover: Handover) -> bool:
-    """Return whether a match or call stands for nothing but `event`, and has a successor. This ignores its receipts."""
+    """Return whether a successor can replace a match or call, given only `event`. Receipts are checked separately.
+
+    While a live worker has `confirm`, its retries and merged calls are not moved, because they can still run there.
+    """
     if work.name != handover.sub_id or not work.is_unfinished:
         return False
     if handover.stays(event) or not successors_for(event, handover):
@@ -69,10 +81,11 @@ def can_move(work: StoredEffect, event: Event, handover: Handover) -> bool:
 
 
 def with_others(move: Move, handover: Handover, others: Iterable[tuple[Handover, Delivery]]) -> Move | None:
-    """Add the event's work for the other tasks that the successors replace. Returns None if all of it must stay.
+    """Return `move` with the event's work for the other replaced tasks, or None if none of the work may move.
 
-    When `send` and `text` are merged into `mail`, `mail` makes the writes of both, but can use the receipts of only
-    one. So neither call may have started, and both are cancelled together, because one that was left could start later.
+    When `confirm` and `notify` are merged into `invoice`, `invoice` makes the writes of both, but can use the receipts
+    of only one. So neither call may have started. Both are cancelled together, because a remaining one could start
+    later.
     """
     work = list(move.work)
     for other, delivery in others:
@@ -86,17 +99,21 @@ def with_others(move: Move, handover: Handover, others: Iterable[tuple[Handover,
 
 
 def _may_have_written(delivery: Delivery) -> bool:
-    """Return whether a delivery may have made writes, or can after an operator's retry. Moved work does not count."""
+    """Return whether a delivery may have made writes, or could make them after an operator's retry.
+
+    Work that a handover has cancelled does not count.
+    """
     if delivery.work and may_have_started(delivery.work):
         return not was_handed_over(delivery.work)
     return delivery.is_failed or (delivery.may_have_succeeded and not delivery.is_unfinished)
 
 
 def can_pass_receipts(move: Move, handover: Handover, earlier: Iterable[Delivery]) -> bool:
-    """Return whether exactly one call will have the receipts of started work, given the successors' `earlier` ones.
+    """Return whether exactly one call will have the receipts of the started work in `move`.
 
-    If two calls shared receipts, one would skip its write because the other has made one with the same name. A
-    successor that already has the event gets no new call, and so no receipts.
+    If `confirm` is split into `invoice` and `notify` and both had its receipts, one would skip its write because the
+    other has made one with the same name. `earlier` has the successors' existing deliveries of the event. A successor
+    that already has the event gets no new call, and so no receipts.
     """
     if not handover.cancels or len(successors_for(move.event, handover)) != 1:
         return False
@@ -116,19 +133,28 @@ def was_handed_over(work: StoredEffect) -> bool:
 
 
 def is_untouched(work: StoredEffect) -> bool:
-    """Return whether a match or call is no retry, and stands for one event. Only that leaves a task that exists."""
+    """Return whether a match or call stands for exactly one event, and is not a retry.
+
+    Only untouched work is moved away from a task that a live worker still has.
+    """
     return _is_replaceable(work) and not (work.retries or work.merged_calls)
 
 
 def has_started(work: StoredEffect) -> bool:
-    """Return whether a call, or one that it stands for, shows signs of a run. A killed run may use no attempt."""
+    """Return whether a call, or one whose receipts it has inherited, shows signs of a run.
+
+    The number of attempts does not tell, because a killed run may use none.
+    """
     has_ended_run = any(entry.edge not in _EDGES_WITHOUT_RUN for entry in work.history)
     has_run = work.is_task and (has_ended_run or work.waiting_since or work.run_times or work.was_interrupted)
     return bool(has_run or work.trace_entry(RECEIPTS_OF))
 
 
 def may_have_started(work: StoredEffect) -> bool:
-    """Return whether a call may have run in a claim that has ended. A released claim can leave no sign of that."""
+    """Return whether a call has started, or may have run under a claim that has ended.
+
+    A run under a released claim can end without any of the signs that `has_started` checks.
+    """
     ended_claims = work.claims - (work.state == State.CLAIMED)
     return has_started(work) or (work.is_task and ended_claims > work.unused_claims)
 
@@ -139,16 +165,23 @@ def receipts_of(work: StoredEffect) -> str:
 
 
 def _is_replaceable(work: StoredEffect) -> bool:
+    """Return whether work has no state or caller that would be lost if it were cancelled and made anew."""
     is_copy = work.is_task and work.first_call.task_id != work.task_id
     return not (work.steps or work.is_replacement or work.is_revoked or is_copy or _may_have_other_callers(work))
 
 
 def _may_have_other_callers(work: StoredEffect) -> bool:
-    """A call that joins a unique task after its start is not recorded."""
+    """Return whether other senders may rely on a call.
+
+    Every unique call that has started counts, because a call that joins it after its start is not recorded.
+    """
     return bool((work.origin and work.origin.shared) or (work.unique_key and has_started(work)))
 
 
 def _has_only_argument(work: StoredEffect, event: Event) -> bool:
-    """A retry can change its arguments. Those that are large, hidden or not JSON are taken to have changed."""
+    """Return whether the event is still the call's only argument, which a retry can change.
+
+    Arguments that are large, hidden or not JSON are assumed to have changed.
+    """
     call = read_message(work.message)
     return call.get("args") == [event_argument(event)] and not call.get("kwargs")

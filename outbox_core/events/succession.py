@@ -1,9 +1,13 @@
-"""Give an event to one release's subscriber while a deploy moves its type from one task to another.
+"""Give each event to only one release's subscriber while a deploy moves its type from one task to another.
 
-A new version of `on` is stored together with its predecessors: the versions of other tasks whose types it takes over.
-A predecessor keeps those events while a live worker of its queue has it. Then its waiting work is handed over, and one
-write gives later events to the successor. A drain that began before that write can still store work for the
-predecessor, so the record stays for a while after its last worker, and the handover is repeated.
+Suppose that `confirm` is renamed to `invoice`, and that both subscribe to `order.placed`. The version of `on` that
+`confirm` has is then a *predecessor*, and `invoice` is its *successor*. `retiring.py` defines the other terms.
+
+1. The first worker with `invoice` stores its version together with a record of the predecessor.
+2. The events still go to `confirm` for as long as a live worker that has it consumes its queue.
+3. The waiting work of `confirm` is then handed over, and one write gives later events to `invoice`.
+4. A drain that began before that write can still store work for `confirm`. The record is therefore kept for a while
+   after the last worker with `confirm` has gone, and the handover is repeated.
 """
 
 from __future__ import annotations
@@ -24,11 +28,11 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Match, Route, Subscription
 
 _REPEATED_FOR = GONE_AFTER + 3 * RECORD_INTERVAL
-"""By then the predecessor's version has been dropped, even if it was its task's last."""
+"""How long a handover is repeated. By then the predecessor's version has been dropped, even if it was the last."""
 
 
 def predecessors_of(own: Subscription, route: Route | None, deployment: Deployment) -> list[Predecessor]:
-    """Return the stored versions from which a version in this code takes events over. `route` is that of its task."""
+    """Return the stored versions from which `own`, a version in this code, takes over. `route` is that of its task."""
     found = []
     for declaration, token, match in _versions_in_use(deployment.stored):
         sub_id = declaration.subscription.sub_id
@@ -38,7 +42,10 @@ def predecessors_of(own: Subscription, route: Route | None, deployment: Deployme
 
 
 def overlapping(own: Subscription, deployment: Deployment, stored: Mapping[str, Declaration]) -> Iterator[str]:
-    """Yield the tasks that still get the events which a version in this code takes over, for lack of a predecessor."""
+    """Yield the names of the tasks that get the same events as `own`, although `own` seems to replace them.
+
+    If `confirm` could not be recorded as the predecessor of `invoice`, both are called for each `order.placed`.
+    """
     for declaration, token, match in _versions_in_use(stored):
         sub_id = declaration.subscription.sub_id
         if not deployment.takes_over(own, sub_id, match) or not deployment.may_replace(declaration, token):
@@ -49,6 +56,7 @@ def overlapping(own: Subscription, deployment: Deployment, stored: Mapping[str, 
 
 
 def _versions_in_use(stored: Mapping[str, Declaration]) -> Iterator[tuple[Declaration, str, Match]]:
+    """Yield the declaration, token and terms of each version of the enabled subscriptions whose task exists."""
     for declaration in stored.values():
         if declaration.subscription.enabled and not declaration.is_task_deleted:
             for token, match in versions_of(declaration.subscription).items():
@@ -56,18 +64,21 @@ def _versions_in_use(stored: Mapping[str, Declaration]) -> Iterator[tuple[Declar
 
 
 def _follows(stored: Mapping[str, Declaration], sub_id: str, token: str) -> bool:
-    """Return whether a subscription has a version of another one as its predecessor."""
+    """Return whether the subscription `sub_id` has the version `token` as a predecessor."""
     return sub_id in stored and any(one.token == token for one in stored[sub_id].subscription.predecessors)
 
 
 def was_succeeded(own: Subscription, stored: Mapping[str, Declaration]) -> bool:
-    """Return whether a successor has just taken events from this version, as before a rollback."""
+    """Return whether a successor has recently taken over the events of `own`.
+
+    A worker with `confirm` finds this when it starts in a rollback, after the events have gone to `invoice`.
+    """
     predecessors = [one for declaration in stored.values() for one in declaration.subscription.predecessors]
     return any(one.token == own.version and not one.keeps_events for one in predecessors)
 
 
 class Succession:
-    """The next step for the predecessors of this code's versions. Every call may raise TransientError."""
+    """Advances the predecessors of this code's versions by one step. Every call may raise TransientError."""
 
     def __init__(
         self,
@@ -76,18 +87,26 @@ class Succession:
         hand_over: Callable[[Handover], bool],
         lasted: Callable[[str], timedelta],
     ) -> None:
-        """`hand_over` returns whether it has finished, and `lasted` how long consecutive syncs have passed it a key."""
+        """Take the stored declarations, and two functions of `SubscriptionSync`.
+
+        `hand_over` continues a handover, and returns whether it has finished. `lasted` returns the time for which every
+        sync has called it with the same key.
+        """
         self._deployment = deployment
         self._stored = stored
         self._hand_over = hand_over
         self._lasted = lasted
 
     def advanced(self, own: Subscription, predecessors: Sequence[Predecessor]) -> tuple[Predecessor, ...]:
-        """Return the predecessors to store. Those of other versions are left to the workers that have them."""
+        """Return the predecessors to store for `own`, after any handover that is due.
+
+        The predecessors of the task's other versions are unchanged. The workers with those versions advance them.
+        """
         changed = (self._next(own, one) if one.successor == own.match else one for one in predecessors)
         return tuple(filter(None, changed))
 
     def _next(self, own: Subscription, predecessor: Predecessor) -> Predecessor | None:
+        """Return a predecessor's record after its next step, or None if the record is no longer needed."""
         deployment = self._deployment
         token = predecessor.token
         if not deployment.takes_over(own, predecessor.sub_id, predecessor.match):  # This code subscribes both tasks.
@@ -104,7 +123,10 @@ class Succession:
         return None if self._is_handed_over(predecessor) and is_last_time else predecessor
 
     def _is_handed_over(self, predecessor: Predecessor) -> bool:
-        """Its waiting work goes to all of its successors, before it is cancelled."""
+        """Continue the handover of a predecessor's waiting work, and return whether it has finished.
+
+        The handover names all of the predecessor's stored successors, because the work is cancelled once it has moved.
+        """
         successors = [
             replace(declaration.subscription, match=one.gained, other_matches=())
             for declaration in self._stored.values()

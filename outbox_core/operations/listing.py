@@ -1,4 +1,17 @@
-"""List the effects of one tenant, or of all tenants in time order, with indexed pagination."""
+"""List the effects of one tenant, or of all tenants in time order, with indexed pagination.
+
+Each page returns a cursor as `next_after`, which the caller passes as `after` to get the next page. There are three
+kinds of cursor, and each is valid only for the listing that returned it:
+
+- An `EffectPosition`, such as `events@42.3`, is a place in one tenant's listing. It has an event's sequence number or,
+  in the listing of a state, a time. It ends with the number of effects to skip there. `list_effects` returns it to the
+  command `outbox effects list`.
+- A task's effect id is the cursor of `list_effects` after the last event, if no state is given. Tasks have no sequence
+  number, so they follow in the order of their ids.
+- A `_Position`, written as `MILLISECONDS|TENANT|SUBSCRIPTION|SKIP`, is a place in the listings of one state, merged by
+  time across tenants. `StateRange` returns it to `Outbox.effects`. Unlike the others, it includes a tenant, which
+  orders the effects of one millisecond. Each tenant's `EffectPosition` is derived from it.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +45,17 @@ _EVENT_BATCH = 200
 _MAX_SEQ = 2**62
 
 _CURSOR = re.compile(r"(-?\d{1,15})\|([\w.-]+)\|([#\w.-]*)\|(\d{1,9})", re.ASCII)
+"""A `_Position` as text."""
 _EARLIEST = datetime.min.replace(tzinfo=UTC)
 _LATEST = datetime.max.replace(microsecond=999_000, tzinfo=UTC)
 _MAX_READS = 150
 
 _Position = tuple[int, str, str, int]
-"""Milliseconds (negated if newest is first), tenant, subscription, and the count of earlier effects with all three."""
+"""An effect's place in a `StateRange`. Positions sort in the order of the results.
+
+The parts are the effect's time in milliseconds (negated if the newest comes first), its tenant, the subscription of its
+listing or "", and the number of earlier effects that have the same three values.
+"""
 
 
 def list_effects(
@@ -62,6 +80,7 @@ def list_effects(
 
 
 def _of_state(store: TenantStore, state: str, sub_id: str | None, after: str, limit: int) -> EffectPage:
+    """Return a page of one state. The store's `EffectPosition` cursor is passed through unchanged."""
     documents: list[Mapping[str, Any]] = []
     scanned = 0
     while True:
@@ -74,6 +93,7 @@ def _of_state(store: TenantStore, state: str, sub_id: str | None, after: str, li
 
 
 def _by_event(store: TenantStore, sub_id: str | None, after: str, limit: int) -> EffectPage:
+    """Return a page of the events' effects, newest event first. The cursor is an `EffectPosition` in the log."""
     cursor = parse_position(after, BY_EVENT)
     below = _MAX_SEQ if cursor is None else min(cursor.number, _MAX_SEQ) + 1
     skip = 0 if cursor is None else cursor.skip
@@ -143,7 +163,11 @@ def event_id_of(tenant_id: str, entry: LogEntry) -> str:
 
 
 class StateRange:
-    """One read of the effects in a state, optionally within an inclusive time range."""
+    """Reads one page of the effects in a state, optionally within an inclusive time range.
+
+    The store has a sorted *listing* for each tenant and, for paused effects, for each subscription. This class merges
+    the listings by time. A listing's *head* is its first effect in the range.
+    """
 
     def __init__(self, store: Store, state: State, since: datetime | None, until: datetime | None) -> None:
         self._store = store
@@ -153,7 +177,10 @@ class StateRange:
         self._reads = 0
 
     def page(self, tenant_id: str | None, bot_id: str | None, after: str, limit: int) -> EffectPage:
-        """Return a page. No index has the bot, so a page can end early after a bounded search."""
+        """Return the page that starts at the cursor `after`, which is a `_Position` as text.
+
+        No index has the bot, so a page for one bot can end early after a bounded search.
+        """
         documents: list[Mapping[str, Any]] = []
         scanned = 0
         for position, document in self._merged(tenant_id, max(_parse(after), (self._start, "", "", 0))):
@@ -165,7 +192,7 @@ class StateRange:
         return EffectPage(documents, "", scanned)
 
     def _merged(self, tenant_id: str | None, start: _Position) -> Iterator[tuple[_Position, Mapping[str, Any]]]:
-        """Yield the effects from a position on. A tenant is read only once its head is next."""
+        """Yield the effects from `start` on, with their positions. A listing is read only once its head is next."""
         first, last = sorted(EffectPosition("", self._sign * ms, 0).at for ms in (start[0], self._end))
         heap: list[tuple[_Position, Any, Any]] = []
         for at, tenant, sub_id in self._store.search.heads(self._state, tenant_id, first, last):
@@ -181,6 +208,7 @@ class StateRange:
                 heapq.heappush(heap, (*following, listing))
 
     def _listing(self, start: _Position) -> Iterator[tuple[_Position, Mapping[str, Any]]]:
+        """Yield the effects of one listing from `start` on, by paging through it with `EffectPosition` cursors."""
         ms, tenant, sub_id, skip = start
         after = position_text(EffectPosition(self._state.value, self._sign * ms, skip, sub_id))
         size = 16
@@ -211,6 +239,7 @@ def _listed_at(effect: StoredEffect) -> datetime:
 
 
 def _parse(after: str) -> _Position:
+    """Return the `_Position` in a cursor, or the lowest one for "". Raises InvalidInputError for any other text."""
     if not after:
         return -(2**63), "", "", 0
     found = _CURSOR.fullmatch(after)
