@@ -7,21 +7,23 @@ from functools import cache, partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import split_key
-from outbox_core.engine.model.causes import SOURCE, Caller, batch_source, caused_by
+from outbox_core.engine.model.causes import SOURCE, RunningWork, batch_source, caused_by
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.job import Job
     from outbox_core.store import Stores
 
 
-def batch_caller(stores: Stores, effects: Sequence[Effect], claim_id: str) -> Caller:
-    """Return `current_caller` for a batch."""
+def running_batch_of(stores: Stores, jobs: Sequence[Job]) -> RunningWork:
+    """Return `current_work` for a batch."""
+    effects = [job.effect for job in jobs]
     if len(effects) == 1:
-        return Caller(effects[0].effect_id)
-    batch = batch_source(effects[0].tenant_id, claim_id)
-    return Caller(batch, cache(partial(_record_batch, stores, effects, batch)))
+        return RunningWork(jobs, effects[0].effect_id)
+    batch = batch_source(effects[0].tenant_id, jobs[0].claim_id)
+    return RunningWork(jobs, batch, cache(partial(_record_batch, stores, effects, batch)))
 
 
 def _record_batch(stores: Stores, effects: Sequence[Effect], batch: str) -> None:

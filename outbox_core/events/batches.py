@@ -9,7 +9,7 @@ from outbox_core.common.limits import as_duration
 from outbox_core.common.payload import result_as_json
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.engine.model.batches import BatchCall, Fails, Retries, Succeeds, mark_rest, size_after_error
-from outbox_core.engine.model.causes import caused_by_batch, current_caller, current_cause
+from outbox_core.engine.model.causes import caused_by_batch, current_cause, current_work
 from outbox_core.engine.model.flow import DEFAULT_RETRIES, Placement
 from outbox_core.engine.model.outcomes import Crashed, Delivered, Rerouted
 from outbox_core.engine.run.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
@@ -19,7 +19,6 @@ from outbox_core.engine.run.running import (
     assigned,
     attempt,
     contended,
-    current_jobs,
     outcome_from_exception,
     running,
 )
@@ -32,7 +31,7 @@ from outbox_core.errors import (
     StrictModeError,
     TransientError,
 )
-from outbox_core.events.batch_caller import batch_caller
+from outbox_core.events.batch_caller import running_batch_of
 from outbox_core.events.bots import launch_arguments
 from outbox_core.events.launching import Launch, prepare_launch, promote_card
 from outbox_core.events.subscriptions import BOARD_MODE
@@ -62,8 +61,7 @@ def run_launches(stores: Stores, runtime: Runtime, jobs: Sequence[EventJob]) -> 
         else:
             outcomes[job] = Rerouted(Placement(launch.bot.flow.stored_queue(launch.bot.flow.queue, launch.bot.bot_id)))
     for launches in by_bot.values():
-        caller = batch_caller(stores, [job.effect for job in launches], next(iter(launches)).claim.claim_id)
-        with assigned(current_caller, caller):
+        with assigned(current_work, running_batch_of(stores, list(launches))):
             outcomes |= _BotBatch(runtime, launches).run(stores(jobs[0].effect.tenant_id))
     return [outcomes[job] for job in jobs]
 
@@ -135,7 +133,7 @@ class _BotBatch:
             running(self._runtime, self._first, self._bot.bot_id, self._limit),
             acting_for(effect.tenant_id),
             assigned(current_cause, cause),
-            assigned(current_jobs, list(self._launches)),
+            assigned(current_work, current_work.get()._replace(jobs=list(self._launches))),
             assigned(current_batch_writes, writes),
         ):
             returned = self._bot.function(list(self._calls.values()))

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.job import Job
 
 CAUSE = "outbox_cause"
 """The entry of an event's or a call's trace context that holds its `Cause`."""
@@ -39,30 +40,33 @@ current_cause: ContextVar[Mapping[str, str]] = ContextVar("outbox_cause", defaul
 """What the current run adds to the trace context of its calls."""
 
 
-class Caller(NamedTuple):
-    """The task or batch that is running."""
+class RunningWork(NamedTuple):
+    """The task, bot or batch whose code is running."""
 
-    key: str
+    jobs: Sequence[Job] = ()
+    """Its job, or the jobs of its batch. It is empty outside a run."""
+    key: str = ""
+    """The key of the task or batch, which its events store as their PUBLISHER. A single bot has none."""
     record: Callable[[], None] | None = None
     """The function to run before it makes a call or publishes an event. It records a batch in the batch's events."""
 
 
-current_caller: ContextVar[Caller | None] = ContextVar("outbox_caller", default=None)
+_NO_WORK = RunningWork()
+current_work: ContextVar[RunningWork] = ContextVar("outbox_work", default=_NO_WORK)
 
 
 def trace_of_call() -> Mapping[str, str]:
     """Return what the current run adds to a new call's trace context. In a batch, it may raise TransientError."""
-    caller = current_caller.get()
-    if caller and caller.record:
-        caller.record()
+    if record := current_work.get().record:
+        record()
     return current_cause.get()
 
 
 def trace_of_event() -> dict[str, str]:
     """Return what the current run adds to a new event's trace context. In a batch, it may raise TransientError."""
     cause = only_cause(trace_of_call())
-    caller = current_caller.get()
-    return {**cause, PUBLISHER: caller.key} if caller else cause
+    key = current_work.get().key
+    return {**cause, PUBLISHER: key} if key else cause
 
 
 class Cause(NamedTuple):

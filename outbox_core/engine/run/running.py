@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.tracebacks import stored_traceback
 from outbox_core.common.user_code import log_failure, reraise_shutdown
+from outbox_core.engine.model.causes import RunningWork, current_work
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.outcomes import Failed, PassedOver, Postponed, RunRecord, bounded
 from outbox_core.engine.run.coroutines import time_limits
@@ -55,8 +56,6 @@ current_transaction: ContextVar[object] = ContextVar("outbox_transaction", defau
 current_launch: ContextVar[Effect | None] = ContextVar("outbox_launch", default=None)
 """The effect of the running bot."""
 
-current_jobs: ContextVar[Sequence[Job]] = ContextVar("outbox_current_jobs", default=())
-"""The job of the running task or bot, or those of its batch."""
 
 _log = logging.getLogger("outbox.run")
 
@@ -110,7 +109,7 @@ def running(
     token = time_limits.set((limit, soft))
     try:
         with (
-            assigned(current_jobs, current_jobs.get() or [job]),  # Tasks and batches have already set it.
+            nullcontext() if current_work.get().jobs else assigned(current_work, RunningWork([job])),  # Only for a bot.
             runtime.spans.run(job.effect, bot_id),
             runtime.interrupt.limit(limit, soft) if limit or soft else nullcontext(),
         ):

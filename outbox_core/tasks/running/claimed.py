@@ -8,13 +8,19 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
-from outbox_core.engine.model.causes import Caller, caused_by, caused_by_batch, current_caller, current_cause
+from outbox_core.engine.model.causes import (
+    RunningWork,
+    caused_by,
+    caused_by_batch,
+    current_cause,
+    current_work,
+)
 from outbox_core.engine.model.flow import Placement
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.engine.model.stored_queues import is_left_queue, is_separate, limited_queue, unlimited_queue
 from outbox_core.engine.run.runnable import drop_reason, is_paused
-from outbox_core.engine.run.running import acting_for, assigned, contended, current_jobs, running
+from outbox_core.engine.run.running import acting_for, assigned, contended, running
 from outbox_core.engine.workflows.paths import PathChange
 from outbox_core.errors import (
     EventConflictError,
@@ -23,7 +29,7 @@ from outbox_core.errors import (
     UnclearCommitError,
     UnstorableRowError,
 )
-from outbox_core.events.batch_caller import batch_caller
+from outbox_core.events.batch_caller import running_batch_of
 from outbox_core.events.transaction import claim_transaction, commit_outcome, extend_lease
 
 if TYPE_CHECKING:
@@ -93,8 +99,7 @@ def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
     with (
         acting_for(job.effect.tenant_id),
         assigned(current_cause, caused_by(job.effect)),
-        assigned(current_caller, Caller(job.effect.effect_id)),
-        assigned(current_jobs, [job]),
+        assigned(current_work, RunningWork([job], job.effect.effect_id)),
     ):
         run = ClaimedTask(stores, runtime, job)
         return handler.give_keys(run) if job.gives_keys else handler.run(run)
@@ -111,8 +116,7 @@ def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence
     with (
         acting_for(effect.tenant_id),
         assigned(current_cause, cause),
-        assigned(current_caller, batch_caller(stores, effects, jobs[0].claim.claim_id)),
-        assigned(current_jobs, jobs),
+        assigned(current_work, running_batch_of(stores, jobs)),
     ):
         return handler.run_batch([ClaimedTask(stores, runtime, job) for job in jobs])
 

@@ -15,9 +15,10 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.process import PerProcess
+from outbox_core.engine.model.causes import current_work
 from outbox_core.engine.model.effect import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
 from outbox_core.engine.run.replaying import is_replaying
-from outbox_core.engine.run.running import current_jobs, current_tenant
+from outbox_core.engine.run.running import current_tenant
 from outbox_core.engine.workflows.ending import STORE_RESULT
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
@@ -180,7 +181,7 @@ def _should_send(name: str, task: DurableTask | None, options: dict[str, Any]) -
 
 def _note_ordinary_call(app: Any, options: dict[str, Any]) -> None:
     """Mark the running task or bot, for an erasure. The calls that follow its outcome are stored, and need no mark."""
-    jobs = current_jobs.get()
+    jobs = current_work.get().jobs
     attempt = current_attempt.get()
     is_follow_on = attempt is not None and attempt.is_ending and canvas_of(app) is not None
     if not jobs or is_follow_on or options.get("ignore_result") or isinstance(app.backend, DisabledBackend):

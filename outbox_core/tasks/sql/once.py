@@ -13,8 +13,9 @@ from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.engine.model.batches import BatchCall
+from outbox_core.engine.model.causes import current_work
 from outbox_core.engine.model.repeats import RECEIPTS_OF
-from outbox_core.engine.run.running import current_jobs, current_launch, current_tenant
+from outbox_core.engine.run.running import current_launch, current_tenant
 from outbox_core.engine.workflows.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt, current_inline_call, current_step
@@ -154,7 +155,7 @@ def _key(name: str, session: object, replacement: str) -> str:
 def _running_effect(calls: Sequence[BatchCall]) -> Effect | None:
     if attempt := current_attempt.get():
         return attempt.run.effect
-    batch = [job.effect for job in current_jobs.get() if job.effect.batch_size]
+    batch = [job.effect for job in current_work.get().jobs if job.effect.batch_size]
     if not batch:
         return current_launch.get()
     call_ids = {call.id for call in calls}

@@ -3,9 +3,14 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-from outbox_core.engine.model.causes import SOURCE, caused_by_batch, current_caller, current_cause
+from outbox_core.engine.model.causes import (
+    SOURCE,
+    caused_by_batch,
+    current_cause,
+    current_work,
+)
 from outbox_core.engine.run.running import assigned
-from outbox_core.events.batch_caller import batch_caller
+from outbox_core.events.batch_caller import running_batch_of
 from outbox_core.events.search import EventFilter
 from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.events.erasing import EventEraser
@@ -33,8 +38,8 @@ def _run_batch(scene, actor):
     effects = [
         SimpleNamespace(tenant_id=scene.tenant, event_id=one, sub_id="s", call=None, trace={}) for one in ("e1", "e2")
     ]
-    caller = batch_caller(actor.faulty.tenant, effects, "claim")
-    with assigned(current_cause, caused_by_batch(effects, "claim")), assigned(current_caller, caller):
+    work = running_batch_of(actor.faulty.tenant, [SimpleNamespace(effect=one, claim_id="claim") for one in effects])
+    with assigned(current_cause, caused_by_batch(effects, "claim")), assigned(current_work, work):
         for task_id in ("first", "second", "third"):
             actor.store.effects.enqueue(_call(scene, task_id=task_id))
 
