@@ -60,6 +60,7 @@ Some were never documented, but define public classes, whose paths are stored wh
 """
 
 RENAMED: dict[str, dict[str, str]] = {
+    "application.run_in_transaction": {"run_once": "write_with_event"},
     "domain.explanation": {
         "Asked": "OperatorAction",
         "Drained": "DrainBatch",
@@ -74,7 +75,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Verdict": "MatchOutcome",
     },
 }
-"""The former and current names of a former module's classes."""
+"""The former and current names of a former module's classes and functions."""
 
 
 class FormerPathImporter(MetaPathFinder, Loader):

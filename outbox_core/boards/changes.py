@@ -13,7 +13,7 @@ from outbox_core.common.limits import MAX_COLUMN_CARDS, whole_milliseconds
 from outbox_core.engine.model.effect import BOARD, Attributes, Snapshot
 from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
 from outbox_core.events.model import Event, NewEvent
-from outbox_core.events.transaction import retry_transaction, run_once
+from outbox_core.events.transaction import retry_transaction, write_with_event
 from outbox_core.events.unjoined import check_no_transaction
 from outbox_core.lifecycle.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, PriorStatus
 from outbox_core.lifecycle.observers import forbid_in_observer
@@ -96,7 +96,7 @@ def change_card(
             transaction.append_event(event, new=draft_id == event_id)
         return stored, ids
 
-    once = run_once(store, runtime, event_id, partial(stored_card, store, card_id), write, cause.session)
+    once = write_with_event(store, runtime, event_id, partial(stored_card, store, card_id), write, cause.session)
     if once.written is not None:
         card, ids = once.written
         return CardChanged(card, tuple(once.published[draft_id].seq for draft_id in ids))

@@ -306,7 +306,7 @@ class Once(Generic[_T]):
     published: Mapping[str, Appended]
 
 
-def run_once(
+def write_with_event(
     store: TenantStore,
     runtime: Runtime,
     event_id: str,

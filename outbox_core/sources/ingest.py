@@ -9,7 +9,7 @@ from outbox_core.boards.changes import LifecycleRecorder, as_deleted, snapshot_a
 from outbox_core.boards.model import apply_change
 from outbox_core.engine.model.effect import Attributes, Snapshot
 from outbox_core.events.model import NewEvent
-from outbox_core.events.transaction import run_once
+from outbox_core.events.transaction import write_with_event
 
 if TYPE_CHECKING:
     from outbox_core.boards.model import Card, CardChange
@@ -57,7 +57,7 @@ def ingest_delivery(store: TenantStore, runtime: Runtime, delivery: Delivery) ->
             recorder.record(transaction, card, after, delivery.actor, delivery.action)
             transaction.append_event(_event(delivery, after.card_id, _changed_snapshot(delivery, change, card, after)))
 
-    once = run_once(store, runtime, delivery.event_id, read, write)
+    once = write_with_event(store, runtime, delivery.event_id, read, write)
     if once.duplicate_seq is not None:
         return Ingested(delivery.event_id, once.duplicate_seq, fresh=False)
     recorder.notify()

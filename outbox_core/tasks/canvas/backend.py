@@ -24,7 +24,6 @@ from outbox_core.engine.workflows.chord_writes import ChordStarted, MemberAdded,
 from outbox_core.engine.workflows.chords import check_call, task_ids
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.awaiting import replies_by_message
-from outbox_core.tasks.canvas.collecting import canvas_of, store_calls
 from outbox_core.tasks.canvas.placing import place_of_chord
 from outbox_core.tasks.canvas.signatures import (
     CHORD_MARK,
@@ -45,6 +44,7 @@ from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import check_follow_ons
 from outbox_core.tasks.sending.producer import BoundedProducer
+from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.uncommitted import require_committed
 from outbox_core.tasks.serialization import encode_call, encode_message, require_shallow, without_object_ids
 from outbox_core.tasks.steps.errors import encode_error

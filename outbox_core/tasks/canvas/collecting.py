@@ -6,7 +6,7 @@ Celery's own code builds the calls. They are collected here, and then stored in 
 from __future__ import annotations
 
 import logging
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial, wraps
@@ -29,8 +29,8 @@ from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.postponed import limited_waits
 from outbox_core.tasks.sending.producer import bounded_producer, with_producer
-from outbox_core.tasks.sending.publish_errors import failing_as_publish
 from outbox_core.tasks.sending.routing import expected_route
+from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.steps.outside import should_send
@@ -122,33 +122,6 @@ def _has_secret_argument(app: Any, message: Message) -> bool:
 
 def _serializer(canvas: Canvas, message: Message) -> str:
     return str(message.options.get("serializer") or canvas.app.conf.task_serializer)
-
-
-def canvas_of(app: Any) -> Canvas | None:
-    """Return the canvas that is being collected for an app."""
-    canvas = current_canvas.get()
-    return canvas if canvas is not None and canvas.app is app else None
-
-
-def store_calls(app: Any, calls: Sequence[NewTask], session: object = None) -> frozenset[str] | None:
-    """Add calls to the current canvas, to the running task's outcome, or to the store.
-
-    Returns the ids of those that were stored already, or None if that is not known yet.
-    """
-    canvas = canvas_of(app)
-    if canvas is not None and session is None:
-        canvas.calls += calls
-        canvas.size += sum(len(call.message) for call in calls)
-        return None
-    attempt = current_attempt.get()
-    if attempt is not None and session is None:
-        calls = [call for call in calls if not attempt.capture(call)]
-        attempt.store_chunks()
-    if not calls:
-        return None
-    with failing_as_publish() if transaction_of(session, app.outbox) is None else nullcontext():
-        duplicates: frozenset[str] | None = app.outbox.enqueue_many(calls, session)
-    return duplicates
 
 
 @contextmanager

@@ -24,7 +24,7 @@ from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
 from outbox_core.tasks.builtins import register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
-from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, relayed, store_calls
+from outbox_core.tasks.canvas.collecting import extend_canvas, relayed
 from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, chord_members, require_mappable, with_tenant
 from outbox_core.tasks.current import Canvas, Message, current_attempt
 from outbox_core.tasks.ids import new_task_id, ordered_id
@@ -50,6 +50,7 @@ from outbox_core.tasks.sending.producer import BoundedProducer, bounded_producer
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected
+from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.steps.outside import should_send
