@@ -40,10 +40,10 @@ def test_commands_and_workers_run_on_the_lowest_versions(tmp_path, monkeypatch, 
     for command in ("stats", "audit", "dead list", "effects list", "subscriptions list", "explain event 1"):
         run(outbox, *command.split(), "--tenant", "acme")
     files = [f"tests/acceptance/test_{name}.py" for name in ("end_to_end", "broker_urls", "host_application")]
-    files += ["tests/sql/test_hosting.py", "tests/tasks/test_installing.py", "tests/webhook", "tests/telemetry"]
+    files += ["tests/tasks/sql/test_hosting.py", "tests/tasks/test_installing.py", "tests/webhook", "tests/telemetry"]
     files += ["tests/flower/test_routes.py", "tests/worker/test_task_events.py"]
     files += ["tests/tasks/test_recovery.py::test_a_task_that_is_running_when_the_broker_stops_is_settled"]
-    files += ["tests/tasks/test_calls.py", "tests/tasks/test_behaviour.py", "-k", "not rabbitmq and not plain"]
+    files += ["tests/tasks/sending/test_calls.py", "tests/tasks/test_behaviour.py", "-k", "not rabbitmq and not plain"]
     run(python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", *files)
     run(python, "-m", "examples.demo")
 
@@ -56,6 +56,7 @@ def test_tasks_run_on_the_newest_python(tmp_path):
     python = tmp_path / "bin" / "python"
     run(newest, "-m", "venv", tmp_path)
     run(python, "-m", "pip", "install", "--quiet", "-e", f"{ROOT}[embedded,postgres,otel,dev]")
-    files = [f"tests/tasks/test_{name}.py" for name in ("installing", "behaviour", "differences", "steps", "calls")]
-    files += ["tests/acceptance/test_end_to_end.py", "tests/sql/test_hosting.py"]
+    files = [f"tests/tasks/test_{name}.py" for name in ("installing", "behaviour", "differences")]
+    files += ["tests/tasks/steps/test_api.py", "tests/tasks/sending/test_calls.py"]
+    files += ["tests/acceptance/test_end_to_end.py", "tests/tasks/sql/test_hosting.py"]
     run(python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "-m", "not long", *files)

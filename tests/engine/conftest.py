@@ -1,7 +1,7 @@
 import pytest
 
-from tests.effects.world import World
-from tests.tasks.conftest import app, echo, kit  # noqa: F401 - fixtures
+from tests.engine.world import World
+from tests.tasks.conftest import app, cli, deploy, echo, flows, kit, timed, work  # noqa: F401 - fixtures
 
 
 @pytest.fixture

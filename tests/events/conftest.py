@@ -1,2 +1,2 @@
-from tests.effects.conftest import world  # noqa: F401 - a fixture
-from tests.tasks.conftest import app, echo  # noqa: F401 - fixtures
+from tests.engine.conftest import world  # noqa: F401 - a fixture
+from tests.tasks.conftest import app, cli, deploy, echo, flows, kit, timed, work  # noqa: F401 - fixtures

@@ -11,8 +11,8 @@ from outbox_core.cli import outbox as commands
 from outbox_core.events.retiring import Handover
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.handover import Handovers
+from tests.events.test_task_backfill import add_task, by_subject, publish, seen  # noqa: F401 - fixtures
 from tests.harness.workers import report as worker_report
-from tests.tasks.test_backfill import add_task, by_subject, publish, seen  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - fixtures
 

@@ -11,7 +11,7 @@ from outbox_core.events.retiring import Handover
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.operations.handover import Handovers
 from outbox_core.testing import OutboxTest
-from tests.tasks.test_backfill_again import command, expire, report_earlier_worker  # noqa: F401 - a fixture
+from tests.events.test_backfill_again import command, expire, report_earlier_worker  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.promise("E67"), pytest.mark.long]
 

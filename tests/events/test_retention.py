@@ -15,7 +15,7 @@ from outbox_core.operations.audit import audit_tenant
 from outbox_core.operations.explain import explain
 from outbox_core.settings import Settings, load_settings
 from outbox_core.stores.mongo.retention import EventRetention
-from tests.effects.world import World, first_letter
+from tests.engine.world import World, first_letter
 from tests.harness.examples import new_event
 from tests.harness.faults import Death, with_calls
 

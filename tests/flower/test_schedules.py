@@ -10,7 +10,7 @@ from tests.flower.test_browser import CHROMIUM
 from tests.flower.test_questions import confirm, row
 from tests.tasks.conftest import deploy  # noqa: F401 - a fixture
 from tests.tasks.deployment import free_ports
-from tests.tasks.test_periodic_workers import prepared
+from tests.tasks.periodic.test_periodic_workers import prepared
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")]

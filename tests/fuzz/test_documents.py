@@ -31,7 +31,7 @@ from outbox_core.operations.listing import list_effects
 from outbox_core.operations.metrics import exported
 from outbox_core.telemetry.meters import Alarm, Failure, Raised
 from outbox_core.telemetry.task_runs import By, Runs, Series
-from tests.effects.world import use_limiter
+from tests.engine.world import use_limiter
 from tests.fuzz.door import COLLECTIONS, Door
 from tests.fuzz.hostile import damaged, require_one_clear_line, servers_values
 from tests.fuzz.profile import inputs, tried

@@ -5,9 +5,9 @@ from datetime import timedelta
 
 import pytest
 
+from tests.events.test_backfill_again import command  # noqa: F401 - a fixture
 from tests.harness.workers import report
 from tests.simulation.workers.services import simulated_site
-from tests.tasks.test_backfill_again import command  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - fixtures
 

@@ -3,7 +3,7 @@
 import pytest
 
 from outbox_core import InvalidInputError
-from tests.workflows.releases import OPERATOR, Service
+from tests.tasks.steps.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T17")
 

@@ -13,9 +13,6 @@ from outbox_core.events.model import Horizon
 from outbox_core.events.staged_events import staging_calls
 from outbox_core.operations.doctor import Doctor
 from outbox_core.operations.events import query, reading
-from tests.tasks.conftest import app, cli, flows, kit  # noqa: F401 - fixtures
-
-# ruff: noqa: F811 - fixtures
 
 pytestmark = pytest.mark.promise("E61")
 

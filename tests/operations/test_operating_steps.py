@@ -9,8 +9,8 @@ from celery import group
 
 from outbox_core.operations.doctor import Doctor
 from tests.flower.test_routes import BASIC, MARKUP, loaded, serving, submit
+from tests.tasks.canvas.test_canvas import OPERATOR
 from tests.tasks.flows import Flows
-from tests.tasks.test_canvas import OPERATOR
 
 pytestmark = pytest.mark.promise("T13")
 EFFECTS = "trigger_effects"

@@ -12,8 +12,8 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import AccessDeniedError, EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.results import OutboxBackend
+from tests.engine.dispatch.test_oversight import terminate
 from tests.harness.workers import report
-from tests.tasks.test_oversight import terminate
 
 pytestmark = pytest.mark.promise("O02")
 

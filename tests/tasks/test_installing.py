@@ -17,8 +17,8 @@ from outbox_core.settings import Settings
 from outbox_core.stores.mongo.client import connect
 from outbox_core.tasks import api
 from outbox_core.testing import OutboxTest
+from tests.tasks.canvas.test_canvas import Shop
 from tests.tasks.deployment import published
-from tests.tasks.test_canvas import Shop
 
 pytestmark = pytest.mark.promise("T03")
 

@@ -15,8 +15,8 @@ from kombu.exceptions import EncodeError
 from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
 from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError
 from outbox_core.testing import OutboxTest
+from tests.tasks.canvas.test_canvas import OPERATOR, Shop
 from tests.tasks.deployment import pids
-from tests.tasks.test_canvas import OPERATOR, Shop
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T11")

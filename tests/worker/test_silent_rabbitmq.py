@@ -10,7 +10,8 @@ import pytest
 
 from tests.deploy.test_redis_faults import Relay
 from tests.tasks.deployment import deployment
-from tests.tasks.test_silent_broker import (
+from tests.waiting import wait_until
+from tests.worker.test_silent_broker import (
     ORDINARY,
     POOLS,
     SILENT,
@@ -24,7 +25,6 @@ from tests.tasks.test_silent_broker import (
     send_ordinary,
     start_worker,
 )
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 

@@ -10,7 +10,7 @@ from celery.exceptions import ChordError, TaskRevokedError
 from outbox_core.admin.operator_request import operator_request
 from outbox_core.events.transaction import retry_transaction
 from tests.tasks.deployment import pids
-from tests.tasks.test_requests import has_ended
+from tests.tasks.running.test_requests import has_ended
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O12")]

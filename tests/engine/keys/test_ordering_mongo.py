@@ -8,7 +8,7 @@ import pytest
 from outbox_core import DefinitiveError, InvalidInputError
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
-from tests.effects.world import World, first_letter
+from tests.engine.world import World, first_letter
 
 pytestmark = pytest.mark.promise("F03")
 LATER = timedelta(minutes=5)

@@ -17,11 +17,11 @@ from outbox_core import ContentionError
 from outbox_core.engine.keys.staged_codec import decode_staged_call
 from outbox_core.events.drain import Step, drain_batch
 from outbox_core.tasks.sending.staged_calls import relay_staged
+from tests.engine.keys.test_unique import Site
+from tests.events.test_publishing_events import log_of
 from tests.harness.faults import Death, Fault, FaultyStore, When
 from tests.harness.workers import report
-from tests.tasks.test_canvas import OPERATOR
-from tests.tasks.test_publishing_events import log_of
-from tests.tasks.test_unique import Site
+from tests.tasks.canvas.test_canvas import OPERATOR
 
 pytestmark = pytest.mark.promise("T27")
 

@@ -18,7 +18,7 @@ from outbox_core.engine.store.workers import MongoWorkers
 from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxWarning, TransientError, UnclearCommitError
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
 from outbox_core.testing import OutboxTest
-from tests.tasks.test_canvas import OPERATOR
+from tests.tasks.canvas.test_canvas import OPERATOR
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T14")

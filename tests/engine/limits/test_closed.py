@@ -8,9 +8,9 @@ import pytest
 from outbox_core.engine.dispatch.peers import Peers
 from outbox_core.engine.dispatch.poller import Poller
 from outbox_core.engine.store.polling import LimitReads, Polling, _poll_stages
-from tests.effects.test_turns import Sharing
+from tests.engine.dispatch.test_dispatcher import SECOND
+from tests.engine.limits.test_turns import Sharing
 from tests.stores.mongo.test_query_plans import profiled
-from tests.worker.test_announcements import SECOND
 
 pytestmark = [pytest.mark.promise("F07"), pytest.mark.usefixtures("own_limits")]
 

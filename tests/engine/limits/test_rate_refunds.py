@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.effects.world import run_queues
+from tests.engine.world import run_queues
 
 pytestmark = pytest.mark.promise("F02")
 

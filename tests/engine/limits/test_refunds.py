@@ -13,7 +13,7 @@ from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.jobs import accept_claim
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.errors import TransientError
-from tests.effects.world import LIMITED, use_limiter
+from tests.engine.world import LIMITED, use_limiter
 from tests.harness.faults import Fault, FaultyStore, When
 
 pytestmark = pytest.mark.promise("F02")

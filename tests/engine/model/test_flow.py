@@ -14,7 +14,7 @@ from outbox_core.events.subscriptions import Subscription
 from outbox_core.testing import OutboxTest
 from outbox_core.webhook import STANDARD_BACKOFF
 from outbox_core.worker.upkeep.ticks import dispatch_slices
-from tests.effects.world import first_letter
+from tests.engine.world import first_letter
 from tests.harness.workers import report
 
 HOUR = timedelta(hours=1)

@@ -10,8 +10,8 @@ from outbox_core.common.limits import DEFAULT_LEASE
 from tests.cluster.proxy import Proxy, ProxyThread, Side
 from tests.tasks.deployment import deployment
 from tests.tasks.limited import CONCURRENCY, ledger, prepared
-from tests.tasks.test_silent_broker import append
 from tests.waiting import wait_until
+from tests.worker.test_silent_broker import append
 
 pytestmark = pytest.mark.long
 

@@ -9,7 +9,7 @@ import pytest
 from outbox_core.engine.settle.cutoff import Cutoff
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import parse_settings
-from tests.worker.test_lease_recovery import LEASE, Worker
+from tests.engine.settle.test_recovery import LEASE, Worker
 
 pytestmark = pytest.mark.promise("F01", "F03")
 

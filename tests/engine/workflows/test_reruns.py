@@ -10,7 +10,7 @@ import pytest
 from celery import chord, group
 
 from outbox_core.tasks.steps.log import StepLog
-from tests.tasks.test_canvas import OPERATOR
+from tests.tasks.canvas.test_canvas import OPERATOR
 
 pytestmark = pytest.mark.promise("T16")
 

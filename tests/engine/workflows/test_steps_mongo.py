@@ -9,8 +9,8 @@ from outbox_core.engine.model.effect import MALFORMED_ROW
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.workflows.steps import Signal
 from tests.harness.faults import Death
+from tests.tasks.canvas.test_canvas import OPERATOR
 from tests.tasks.flows import Flows
-from tests.tasks.test_canvas import OPERATOR
 
 pytestmark = pytest.mark.promise("T12", "T13")
 

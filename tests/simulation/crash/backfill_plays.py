@@ -9,7 +9,7 @@ from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.operations.backfill.running import Backfill
 from outbox_core.operations.backfill.selecting import event_range
-from tests.effects.world import first_letter, run_queues
+from tests.engine.world import first_letter, run_queues
 from tests.oracle.evidence import Promise, Rest
 from tests.simulation.crash.plays import THING, Play, appended, drained, nothing, rules, says, subscribe
 from tests.simulation.play import run_whole

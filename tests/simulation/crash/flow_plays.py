@@ -14,7 +14,7 @@ from outbox_core.events.scheduling import fire_schedules
 from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.wiring import ProcessResources
-from tests.effects.world import first_letter, run_queues
+from tests.engine.world import first_letter, run_queues
 from tests.oracle.evidence import Rest
 from tests.simulation.crash.plays import THING, Play, logged, nothing, rules, says
 from tests.simulation.play import run_turn

@@ -9,7 +9,7 @@ from outbox_core.errors import RetryLater
 from outbox_core.events.bots import Bot
 from outbox_core.events.endpoints import EndpointGoneError
 from outbox_core.events.subscribing import update_subscription
-from tests.effects.world import first_letter, run_queues
+from tests.engine.world import first_letter, run_queues
 from tests.harness.examples import said
 from tests.simulation.crash.plays import THING, Play, logged, rules
 from tests.simulation.play import run_turn

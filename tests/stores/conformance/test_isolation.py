@@ -45,7 +45,7 @@ from outbox_core.events.store import EventRange, JournalEntry
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.lifecycle.consumers import ConsumerSnapshot
 from outbox_core.lifecycle.store import StreamPage
-from tests.effects.world import use_limiter
+from tests.engine.world import use_limiter
 from tests.harness.examples import (
     append,
     by_edge,

@@ -25,7 +25,7 @@ from outbox_core.stores.mongo.client import connect
 from outbox_core.stores.mongo.schema import STEPS, apply_steps, pending_steps
 from outbox_core.telemetry.meters import Raised
 from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
-from tests.effects.world import use_limiter
+from tests.engine.world import use_limiter
 from tests.harness.examples import said, subscription
 from tests.harness.lifecycle import begun, tell_many
 from tests.harness.workers import report

@@ -11,9 +11,9 @@ from outbox_core.common.limits import Limits
 from outbox_core.stores.mongo.maintenance import MongoMaintenance
 from outbox_core.tasks.canvas import batches, width
 from outbox_core.tasks.canvas.batches import STORE_CALLS
+from tests.engine.model.test_chunks import BIG
+from tests.tasks.canvas.test_canvas import OPERATOR
 from tests.tasks.flows import Flows
-from tests.tasks.test_canvas import OPERATOR
-from tests.tasks.test_large_calls import BIG
 
 pytestmark = pytest.mark.promise("T19")
 

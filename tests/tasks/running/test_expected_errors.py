@@ -5,8 +5,8 @@ from celery import chord
 from celery.exceptions import ChordError
 
 from outbox_core import DurableTask
-from tests.tasks.test_canvas import OPERATOR
-from tests.workflows.test_retries import state
+from tests.engine.workflows.test_reruns import state
+from tests.tasks.canvas.test_canvas import OPERATOR
 
 pytestmark = pytest.mark.promise("T20")
 

@@ -22,7 +22,7 @@ def parse(text):
 
 
 def line_of(function, offset=1):
-    return f"tests/tasks/test_failed_runs.py:{function.__code__.co_firstlineno + offset}"
+    return f"tests/tasks/running/test_failed_runs.py:{function.__code__.co_firstlineno + offset}"
 
 
 def test_the_traceback_starts_at_the_task_and_the_place_is_its_innermost_own_line(app, work, cli):

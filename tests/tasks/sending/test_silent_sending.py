@@ -17,8 +17,8 @@ from outbox_core.worker.celery.broker import waiting_in
 from tests.acceptance.test_broker_faults import stopped
 from tests.cluster.proxy import Proxy, ProxyThread
 from tests.deploy.test_redis_faults import Relay
-from tests.tasks.test_silent_broker import LATE_S, POOLS, append, ordinary_runs, run_durable, send_ordinary
 from tests.waiting import wait_until
+from tests.worker.test_silent_broker import LATE_S, POOLS, append, ordinary_runs, run_durable, send_ordinary
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 

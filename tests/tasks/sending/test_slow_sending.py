@@ -14,8 +14,7 @@ from outbox_core.dev import EmbeddedRedis
 from outbox_core.worker.celery.broker import waiting_in
 from tests.acceptance.test_broker_urls import TLSRedis
 from tests.deploy.test_redis_faults import Relay
-from tests.tasks.test_silent_broker import append, ordinary_runs, run_durable, send_ordinary
-from tests.tasks.test_silent_sending import (
+from tests.tasks.sending.test_silent_sending import (
     BROKERS,
     CALL_S,
     RETRIED_S,
@@ -26,6 +25,7 @@ from tests.tasks.test_silent_sending import (
     within,
 )
 from tests.waiting import wait_until
+from tests.worker.test_silent_broker import append, ordinary_runs, run_durable, send_ordinary
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 

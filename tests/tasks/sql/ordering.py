@@ -1,6 +1,6 @@
 """An application that places numbered orders, each in a transaction with its task.
 
-`python -m tests.sql.ordering FIRST LAST` leaves the last order's transaction open, and waits to be killed.
+`python -m tests.tasks.sql.ordering FIRST LAST` leaves the last order's transaction open, and waits to be killed.
 """
 
 import os

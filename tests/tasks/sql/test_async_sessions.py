@@ -12,7 +12,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 
 from outbox_core.errors import ConfigurationError, ContentionError, InvalidInputError
-from tests.sql.sessions import sender, stored
+from tests.tasks.sql.sessions import sender, stored
 
 KINDS = ["psycopg", "session+psycopg", "session+asyncpg", "scoped+asyncpg", "connection+psycopg", "connection+asyncpg"]
 

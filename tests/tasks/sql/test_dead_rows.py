@@ -16,7 +16,7 @@ from outbox_core.errors import (
 from outbox_core.operations.masking import for_display
 from outbox_core.tasks.sql import relay
 from outbox_core.tasks.sql.rows import SqlRow
-from tests.sql.relaying import committed, failed
+from tests.tasks.sql.relaying import committed, failed
 
 pytestmark = pytest.mark.promise("T15")
 OPERATOR = {"by": "ann", "why": "test"}

@@ -16,7 +16,7 @@ from outbox_core.operations.erasure import TenantErasure
 from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.tasks.sql.relay import Relay
 from outbox_core.telemetry.meters import Alarm
-from tests.sql.personal_data import holding
+from tests.tasks.sql.personal_data import holding
 
 pytestmark = pytest.mark.promise("T25")
 

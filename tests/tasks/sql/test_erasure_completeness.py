@@ -12,10 +12,10 @@ from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import CRASHED, RECLAIM, RETRY
 from outbox_core.engine.store.transitions_codec import edge_update
 from tests.harness.workers import report as worker_report
-from tests.sql.test_erasure import WHO, YES
-from tests.sql.test_erasure_remains import erase, ids_in, returns
-from tests.sql.test_event_erasure import ERASED, KEPT, refuse
-from tests.sql.test_event_erasure import site as site  # noqa: PLC0414 - a fixture
+from tests.tasks.sql.test_erasure import WHO, YES
+from tests.tasks.sql.test_erasure_remains import erase, ids_in, returns
+from tests.tasks.sql.test_event_erasure import ERASED, KEPT, refuse
+from tests.tasks.sql.test_event_erasure import site as site  # noqa: PLC0414 - a fixture
 
 pytestmark = pytest.mark.promise("T25")
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.acceptance.test_broker_faults import stopped
-from tests.sql import personal_data
-from tests.sql.test_erasure import WHO, YES
+from tests.tasks.sql import personal_data
+from tests.tasks.sql.test_erasure import WHO, YES
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("T25")]
@@ -22,7 +22,7 @@ class Site:
         self.shop, self.admin, self.outbox = shop, admin, shop.app.outbox
         self.backends = [shop.redis.url]
         personal_data.define(shop.app)
-        self.add_code("from tests.sql import personal_data\npersonal_data.define(app)")
+        self.add_code("from tests.tasks.sql import personal_data\npersonal_data.define(app)")
 
     def add_code(self, code):
         with (self.shop.folder / "tasks.py").open("a") as module:

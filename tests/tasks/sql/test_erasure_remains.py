@@ -11,9 +11,9 @@ from outbox_core import Batch, InvalidInputError, Outbox, TransientError, instal
 from outbox_core.operations.erasure import TenantErasure
 from tests.harness.examples import said
 from tests.harness.workers import report as worker_report
-from tests.sql.test_erasure import WHO, YES
-from tests.sql.test_event_erasure import ERASED, KEPT, EventSite
 from tests.tasks.deployment import free_ports
+from tests.tasks.sql.test_erasure import WHO, YES
+from tests.tasks.sql.test_event_erasure import ERASED, KEPT, EventSite
 
 pytestmark = pytest.mark.promise("T25")
 

@@ -14,7 +14,7 @@ from outbox_core.handlers import Registry
 from outbox_core.operations.erasing import postgres
 from outbox_core.operations.events import erasing
 from outbox_core.tasks.sql.relay import Relay
-from tests.sql.test_erasure import WHO, YES, Site
+from tests.tasks.sql.test_erasure import WHO, YES, Site
 
 pytestmark = pytest.mark.promise("E63")
 

@@ -10,8 +10,8 @@ import psutil
 import pytest
 
 from outbox_core.dev import EmbeddedMongo
-from tests.sql import ordering
 from tests.tasks.deployment import deployment
+from tests.tasks.sql import ordering
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -97,7 +97,7 @@ def mongo(tmp_path):
 def scene(tmp_path, mongo, server, admin):
     with deployment(tmp_path, mongo, postgres_url=server.url) as shop:
         with (tmp_path / "tasks.py").open("a") as module:
-            module.write("from tests.sql import ordering\nordering.register(app)\n")
+            module.write("from tests.tasks.sql import ordering\nordering.register(app)\n")
         shop.app.outbox.ensure_schema()
         admin.execute(TABLES)
         yield Scene(shop, admin)

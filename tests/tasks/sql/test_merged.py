@@ -6,7 +6,7 @@ import json
 import pytest
 from celery.exceptions import TaskRevokedError
 
-from tests.sql.relaying import committed, crash_after_storing, listener, run_once
+from tests.tasks.sql.relaying import committed, crash_after_storing, listener, run_once
 
 pytestmark = pytest.mark.promise("T15")
 long = pytest.mark.long

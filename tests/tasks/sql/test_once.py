@@ -20,8 +20,8 @@ from outbox_core.common.ids import task_key
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.errors import AccessDeniedError, ConfigurationError, ContentionError, InvalidInputError, RetryLater
 from outbox_core.testing import OutboxTest
-from tests.sql import test_async_sessions as async_sessions
-from tests.sql.ledger import BOOK
+from tests.tasks.sql import test_async_sessions as async_sessions
+from tests.tasks.sql.ledger import BOOK
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T04")

@@ -6,7 +6,7 @@ import time
 import pytest
 from celery import chain, chord, group
 
-from tests.sql.sessions import sender, stored
+from tests.tasks.sql.sessions import sender, stored
 
 pytestmark = pytest.mark.long
 

@@ -20,9 +20,9 @@ from outbox_core.common.limits import RELAY_LEASE
 from outbox_core.errors import TransientError
 from outbox_core.settings import Settings
 from outbox_core.tasks.sql.relay import Relay
-from tests.sql.sessions import sender, stored
-from tests.sql.test_takeover import left_open, send
 from tests.tasks.deployment import deployment, free_ports
+from tests.tasks.sql.sessions import sender, stored
+from tests.tasks.sql.test_takeover import left_open, send
 from tests.waiting import wait_until
 
 PROGRAM = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")

@@ -14,7 +14,7 @@ from outbox_core.errors import ConfigurationError, EffectNotFoundError, Unreacha
 from outbox_core.settings import Settings
 from outbox_core.tasks.sql import relay
 from outbox_core.tasks.sql.relay import Relay
-from tests.sql.relaying import committed, crash_after_storing, failed, listener, run_once
+from tests.tasks.sql.relaying import committed, crash_after_storing, failed, listener, run_once
 
 pytestmark = [pytest.mark.quick, pytest.mark.promise("T15")]
 long = pytest.mark.long

@@ -4,7 +4,7 @@ import pytest
 
 from outbox_core import OutboxWarning
 from tests.checks.test_reused_ids import each_kind, failures, start
-from tests.sql.relaying import committed, crash_after_storing
+from tests.tasks.sql.relaying import committed, crash_after_storing
 
 pytestmark = pytest.mark.promise("T15")
 

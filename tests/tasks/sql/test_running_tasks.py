@@ -1,6 +1,6 @@
 """A `using` block in a task's body does not take the task's own retry or replacement."""
 
-from tests.sql.sessions import stored
+from tests.tasks.sql.sessions import stored
 
 
 def test_a_retry_and_a_replacement_survive_the_blocks_rollback(flows, admin, connection):

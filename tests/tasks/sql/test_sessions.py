@@ -22,8 +22,8 @@ from outbox_core.errors import (
     InvalidInputError,
     TransientError,
 )
-from tests.sql.sessions import sender, stored
 from tests.stores.postgres.deployment import postgres_server
+from tests.tasks.sql.sessions import sender, stored
 
 KINDS = ["psycopg", "psycopg2", "session+psycopg", "session+psycopg2", "scoped+psycopg", "connection+psycopg2"]
 
@@ -221,7 +221,7 @@ import sys, django, psycopg
 from django.conf import settings
 from django.db import connection, connections, transaction
 from outbox_core.errors import InvalidInputError, ContentionError
-from tests.sql.sessions import sender, stored
+from tests.tasks.sql.sessions import sender, stored
 import pytest
 
 url = sys.argv[1]

@@ -90,7 +90,7 @@ def test_a_wait_for_a_frozen_server_ends_within_twice_the_timeout(server, wait):
 ON_PSYCOPG2 = """
 import sys
 sys.modules["psycopg"] = None
-from tests.sql.test_silent_server import WAITS, queries
+from tests.tasks.sql.test_silent_server import WAITS, queries
 with queries(sys.argv[1]) as query:
     for wait in WAITS:
         wait(query)

@@ -7,7 +7,7 @@ import pytest
 
 from outbox_core.tasks.sql import relay
 from outbox_core.tasks.sql.relay import Relay
-from tests.sql.relaying import committed, listener
+from tests.tasks.sql.relaying import committed, listener
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T15")

@@ -16,7 +16,7 @@ from outbox_core.settings import Settings
 from outbox_core.tasks.sql import relay
 from outbox_core.tasks.sql.relay import Relay
 from tests.cluster.proxy import Proxy, ProxyThread
-from tests.sql.relaying import committed, listener
+from tests.tasks.sql.relaying import committed, listener
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T15")

@@ -12,9 +12,9 @@ from outbox_core import install
 from outbox_core.dev.servers import port_is_open
 from outbox_core.errors import ConfigurationError, EffectNotFoundError
 from outbox_core.settings import Settings
-from tests.sql.relaying import committed
-from tests.sql.test_operating import site  # noqa: F401 - a fixture
 from tests.tasks.deployment import free_ports
+from tests.tasks.sql.relaying import committed
+from tests.tasks.sql.test_operating import site  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - the imported fixture is a parameter
 pytestmark = pytest.mark.promise("T15")

@@ -4,8 +4,8 @@ import pytest
 
 from outbox_core.errors import UnreachableError
 from outbox_core.stores.postgres.store import PostgresMetrics
-from tests.sql.test_operating import site  # noqa: F401 - a fixture
-from tests.tasks.test_wanted import values
+from tests.operations.test_wanted import values
+from tests.tasks.sql.test_operating import site  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.promise("O19")
 

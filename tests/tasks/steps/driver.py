@@ -7,8 +7,8 @@ from contextlib import nullcontext, suppress
 from datetime import timedelta
 
 from outbox_core import EffectNotFoundError, InvalidInputError
-from tests.workflows.interpreter import signature_of
-from tests.workflows.programs import nodes_of
+from tests.tasks.steps.interpreter import signature_of
+from tests.tasks.steps.programs import nodes_of
 
 OPERATOR = {"by": "operator", "why": "a test"}
 _ROUNDS = 40

@@ -15,7 +15,7 @@ from celery import chain, chord, group
 from celery.exceptions import Ignore
 
 from outbox_core import Limit, Match
-from tests.workflows.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES
+from tests.tasks.steps.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES
 
 LIMIT = Limit("programs", rate_limit=LIMIT_RATE, burst=LIMIT_BURST, concurrency=2, per_tenant=True)
 

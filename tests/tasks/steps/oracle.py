@@ -7,7 +7,7 @@ The driver's own entries say what it did: `crash`, `shutdown`, `stopped`, `retri
 from collections import defaultdict
 from itertools import combinations, pairwise
 
-from tests.workflows.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES, nodes_of
+from tests.tasks.steps.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES, nodes_of
 
 _UNFINISHED = {"waiting", "scheduled", "running", "retrying", "suspended", "paused"}
 

@@ -7,10 +7,10 @@ from datetime import timedelta
 
 from outbox_core.errors import RunCancelledError
 from outbox_core.operations.tasks.checking import TaskChecker
-from tests.workflows.release_interpreter import Run
-from tests.workflows.release_oracle import Oracle
-from tests.workflows.release_plans import OLD
-from tests.workflows.releases import OPERATOR
+from tests.tasks.steps.release_interpreter import Run
+from tests.tasks.steps.release_oracle import Oracle
+from tests.tasks.steps.release_plans import OLD
+from tests.tasks.steps.releases import OPERATOR
 
 TENANTS = ("north", "south")
 _MAX_CALLS = 4

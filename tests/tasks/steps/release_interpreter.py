@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from outbox_core import StepTimeoutError
-from tests.workflows.release_plans import WAITS
+from tests.tasks.steps.release_plans import WAITS
 
 
 class ServiceError(Exception):

@@ -4,8 +4,8 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
 from outbox_core.common.check_catalogue import Check
-from tests.workflows.release_interpreter import FatalError
-from tests.workflows.release_plans import CLEANED, NEW, OLD, WAITS
+from tests.tasks.steps.release_interpreter import FatalError
+from tests.tasks.steps.release_plans import CLEANED, NEW, OLD, WAITS
 
 
 @dataclass

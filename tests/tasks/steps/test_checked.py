@@ -11,7 +11,7 @@ from celery import current_task, group
 
 from outbox_core import OutboxWarning
 from outbox_core.tasks.steps.arguments import by_name, hash_arguments
-from tests.workflows.releases import Service
+from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T29")
 

@@ -15,7 +15,7 @@ from outbox_core import InvalidInputError, OutboxWarning, StepTimeoutError
 from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.errors import RunCancelledError
 from outbox_core.tasks.steps.checked import CheckedStepLog
-from tests.workflows.releases import Service
+from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T30")
 

@@ -10,11 +10,11 @@ from celery import Celery
 from outbox_core import DurableTask, install
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.tasks.steps import interpreter
+from tests.tasks.steps.driver import KitDriver
+from tests.tasks.steps.oracle import violations
+from tests.tasks.steps.programs import generate
 from tests.tiers import seeds
-from tests.workflows import interpreter
-from tests.workflows.driver import KitDriver
-from tests.workflows.oracle import violations
-from tests.workflows.programs import generate
 
 pytestmark = pytest.mark.promise("T14", "T16", "T17", "T18")
 

@@ -10,10 +10,10 @@ from celery import Celery
 from outbox_core import DurableTask, install
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.tasks.steps.release_driver import ReleaseDriver
+from tests.tasks.steps.release_interpreter import register
+from tests.tasks.steps.release_plans import generate
 from tests.tiers import seeds
-from tests.workflows.release_driver import ReleaseDriver
-from tests.workflows.release_interpreter import register
-from tests.workflows.release_plans import generate
 
 pytestmark = [pytest.mark.promise("T30"), pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")]
 

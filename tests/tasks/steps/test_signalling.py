@@ -12,8 +12,8 @@ from pymongo import AsyncMongoClient, MongoClient
 from outbox_core import EffectNotFoundError, InvalidInputError, StepTimeoutError
 from outbox_core.engine.store.announcing import Announcing, Inserted
 from outbox_core.engine.workflows.steps import MAX_SIGNALS
+from tests.tasks.canvas.test_canvas import OPERATOR
 from tests.tasks.flows import Flows
-from tests.tasks.test_canvas import OPERATOR
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T13")
