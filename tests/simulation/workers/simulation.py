@@ -22,7 +22,13 @@ from tests.simulation.workers.server import EFFECTS, Chances, Server
 from tests.simulation.workers.threads import Process, Scheduler
 from tests.simulation.workers.worker import POOL, SimulatedOutbox, Worker
 
-_THREADED = ("loop", "service", "dispatch.claimer", "dispatch.settler", "upkeep.consumer_polls")
+_THREADED = (
+    "engine.dispatch.loop",
+    "worker.service",
+    "engine.dispatch.claimer",
+    "engine.settle.settler",
+    "worker.upkeep.consumer_polls",
+)
 _REST_WITHIN_S = 400
 
 
@@ -165,7 +171,7 @@ def simulated(seed=0, chances=None, limits=None):
     scheduler = simulation.scheduler
     with ExitStack() as stack:
         for name in _THREADED:
-            module = import_module(f"outbox_core.worker.{name}")
+            module = import_module(f"outbox_core.{name}")
             stack.enter_context(patch.object(module, "threading", scheduler.threading(threading)))
         stack.enter_context(patch("outbox_core.stores.mongo.transactions.time", scheduler))
         stack.callback(random.setstate, random.getstate())
