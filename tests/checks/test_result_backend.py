@@ -3,8 +3,8 @@
 import pytest
 
 from tests.tasks.deployment import deployment
-from tests.tasks.test_silent_broker import append
 from tests.waiting import wait_until
+from tests.worker.test_silent_broker import append
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("T29")]
 

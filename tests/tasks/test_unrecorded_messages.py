@@ -7,10 +7,10 @@ from collections import Counter
 import pytest
 import redis
 
-from tests.tasks.test_silent_broker import append, ordinary_runs
-from tests.tasks.test_silent_sending import RETRIED_S, ordinary, prepare, stored  # noqa: F401 - a fixture
-from tests.tasks.test_slow_sending import full
+from tests.tasks.sending.test_silent_sending import RETRIED_S, ordinary, prepare, stored  # noqa: F401 - a fixture
+from tests.tasks.sending.test_slow_sending import full
 from tests.waiting import wait_until
+from tests.worker.test_silent_broker import append, ordinary_runs
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 
