@@ -69,6 +69,15 @@ _TOOLS = (
 
 _ROWS = ("asyncpg:Record", "sqlalchemy.engine:Row")
 
+_STORED_MODULES = {
+    "outbox_core.admin.dead_letters": "outbox_core.effects.dead_letters",
+    "outbox_core.engine.limits.quotas": "outbox_core.effects.quotas",
+    "outbox_core.engine.model.batches": "outbox_core.effects.batches",
+    "outbox_core.engine.model.effect": "outbox_core.effects.model",
+    "outbox_core.engine.pauses.scopes": "outbox_core.effects.pauses",
+}
+"""Stored receipts depend on the module of each argument's class, such as those inside an `Event`. These have moved."""
+
 
 class Fingerprint:
     """A snapshot of a value. An object whose content cannot be read matches only itself."""
@@ -151,7 +160,8 @@ class _Reader:
             return self._identity(value)
         key, fields = self._as_record(value, fields)
         content = self.read(fields, depth, objects - 1) if key is None else self._record(value, key, fields, depth)
-        return f"{type(value).__module__}.{type(value).__qualname__}({content})"
+        module = type(value).__module__
+        return f"{_STORED_MODULES.get(module, module)}.{type(value).__qualname__}({content})"
 
     def _as_record(self, value: Any, fields: dict[str, Any]) -> tuple[object, dict[str, Any]]:
         """Return the primary key of an ORM's saved object, or None, and the attributes that hold its data."""

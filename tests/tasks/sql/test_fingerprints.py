@@ -15,6 +15,8 @@ from psycopg.types.json import Jsonb
 from pydantic import BaseModel
 from sqlalchemy.orm import Session
 
+from outbox_core import Batch, Limit
+from outbox_core.engine.model.effect import Attributes
 from outbox_core.tasks.sql.fingerprints import Fingerprint
 
 pytestmark = pytest.mark.promise("T04")
@@ -94,3 +96,15 @@ def test_a_file_or_an_iterator_matches_nothing(value):
 
 def test_a_lazy_object_is_not_evaluated():
     Fingerprint(SimpleLazyObject(pytest.fail))
+
+
+@pytest.mark.parametrize(
+    ("value", "digest"),
+    [
+        (Attributes(source="shop", type="order.paid"), "4fe14ae9e906020de29de243fee7c2f1"),
+        (Batch(size=2), "89b9b9fc3d06f6729b59ec7e997afe35"),
+        (Limit("api", concurrency=2), "746b35652788311c49794b8c14fc208b"),
+    ],
+)
+def test_the_outboxs_own_objects_keep_the_digests_that_release_0_6_0_has_stored(value, digest):
+    assert Fingerprint(value).digest == digest
