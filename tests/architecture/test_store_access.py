@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from outbox_core.engine.store.handles import EngineMaintenance
 from outbox_core.store import DeploymentMetrics, Maintenance, RetentionStore
 from outbox_core.telemetry.metrics import MetricsStore
 from tests.harness.faults import port_methods
@@ -20,10 +21,8 @@ def modules_naming(name):
 
 
 def test_the_calls_of_retention_and_demand_that_span_tenants_are_listed():
-    assert {name for name, member in vars(Maintenance).items() if isinstance(member, property)} == {
-        "leases",
-        "retention",
-    }
+    members = {**vars(EngineMaintenance), **vars(Maintenance)}
+    assert {name for name, member in members.items() if isinstance(member, property)} == {"leases", "retention"}
     assert set(port_methods(RetentionStore)) == {
         "to_review",  # Ids, names and times. Each task is then changed through its tenant's handle.
         "event_tenants",  # Tenants' names alone.

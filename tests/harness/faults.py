@@ -9,11 +9,12 @@ from dataclasses import dataclass, fields, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.admin.effects import AdministeredEffects
 from outbox_core.admin.pause_store import PauseStore
 from outbox_core.boards.model import BoardStore, CardStore
 from outbox_core.common.transactions import Transactions
 from outbox_core.engine.limits.limiters import LimiterStore
-from outbox_core.engine.store.protocols import EffectStore, EffectWriter
+from outbox_core.engine.store.protocols import EffectWriter
 from outbox_core.errors import TransientError
 from outbox_core.events.data import EventData
 from outbox_core.events.schedules import ScheduleStore
@@ -41,7 +42,7 @@ PORTS: dict[str, type] = {
     "log": EventLog,
     "staged": StagedEventStore,
     "progress": DrainProgress,
-    "effects": EffectStore,
+    "effects": AdministeredEffects,
     "subscriptions": SubscriptionStore,
     "boards": BoardStore,
     "cards": CardStore,
