@@ -91,8 +91,11 @@ def test_a_run_that_waits_for_the_lock_is_blocked_by_a_write_but_not_by_slow_for
         effect=SimpleNamespace(effect_id="effect"), claim_id="claim", cancellation=SimpleNamespace(interrupts=())
     )
 
+    is_formatting = threading.Event()
+
     class Report:
         def __str__(self):
+            is_formatting.set()
             handler.permits.acquire()
             return ""
 
@@ -102,7 +105,7 @@ def test_a_run_that_waits_for_the_lock_is_blocked_by_a_write_but_not_by_slow_for
             handler.log()
 
     with in_thread(lambda: handler.log(Report()), handler):
-        wait_until(lambda: handler.begun)
+        wait_until(is_formatting.is_set)
         with in_thread(run, handler):
             wait_until(stacks.get().log_write)
             counts = [runs.check(held_as(job)).blocked_checks for _ in range(3)]
