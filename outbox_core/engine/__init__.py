@@ -3,7 +3,11 @@
 A unit of work, such as one call of a task, is a document in MongoDB, called an *effect*. A worker *claims* a due effect
 by writing a new `claim_id` and a *lease* into it, and renews the lease while the work runs. It then *settles* the
 effect, which means that it stores the outcome. Every write after a claim has the `claim_id` in its filter. That filter
-is the *fence*: once an effect has been reclaimed, the writes of its former worker change nothing.
+is the *fence*: once an effect has been reclaimed, the writes of its former worker no longer change it.
+
+An effect is either a call of a Celery task, or a *launch*, which gives an event to a subscriber. A *bot* is a plain
+function that subscribes, and the field `bot_id` has the name of a task or of a bot. Settings such as EFFECT_LEASE have
+their defaults in `common/limits.py`. In a Celery worker, `worker/celery/feeder.py` implements the engine's `Pool`.
 
 `tests/engine/test_alone.py` shows all of this in one page. Then follow one call through these files:
 

@@ -66,7 +66,7 @@ class Pool(Protocol):
         """Note that jobs waited too long for a process, and were released."""
 
     def cancel(self, job: Job) -> None:
-        """End the run of a job without using an attempt, if the pool can."""
+        """End the run of a job without using an attempt. Celery's thread and solo pools cannot force a run to end."""
 
     def terminate(self, job: Job) -> None:
         """End and revoke a running job, if the pool can."""

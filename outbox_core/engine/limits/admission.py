@@ -308,7 +308,7 @@ class Admission:
         offers = {}
         for tenant_id, rows in waiting.items():
             needing = [max(rows, key=lambda row: str(row["_id"]))] if self._batch else rows
-            offers[tenant_id] = [row for row in needing if suspects or not StoredEffect(row).expired_twice]
+            offers[tenant_id] = [row for row in needing if suspects or not StoredEffect(row).is_suspect]
         for limit in self.limits:
             own = offers.values() if self.across_tenants else [offers.get(limit.tenant_id, [])]
             limit.offers = [row for rows in zip_longest(*own) for row in rows if row]

@@ -342,7 +342,7 @@ class Effect:
         return f"effect {self.effect_id}" if self.call is None else f"task {self.name}[{self.task_id}]"
 
     @property
-    def expired_twice(self) -> bool:
+    def is_suspect(self) -> bool:
         """Whether it is suspected of killing its workers; see SUSPECT_ATTEMPTS."""
         return self.runs_alone and self.attempts >= SUSPECT_ATTEMPTS
 

@@ -96,7 +96,7 @@ class Job:
     keep: timedelta | None = None
     """How long the finished task is kept, if that is less than DONE_TTL."""
     retries: RetryPolicy | None = None
-    """The retry policy, or None for the default one."""
+    """The retry policy. With None, the default delays apply, and the job's `Kind` must limit its attempts itself."""
     transaction_limit: timedelta | None = None
     """The time limit of a run in a transaction."""
     result: Result = field(default_factory=Result)

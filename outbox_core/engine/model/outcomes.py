@@ -142,14 +142,17 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Crashed:
-    """The process that ran the effect ended. Uses an attempt, and the effect keeps its place in its queue."""
+    """The process that ran the effect ended. It keeps its place, and uses an attempt unless it shared a batch."""
 
     error: str
 
 
 @dataclass(frozen=True, slots=True)
 class Hung:
-    """Expired claims used up all attempts. The effect is dead-lettered without running."""
+    """The effect has used all its attempts, the last on a lost worker or process, so it fails without running.
+
+    Its edge is DEAD_LETTER_HUNG, and its stored error class is `NeverCameBack`.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -95,8 +95,9 @@ class Edge:
     An edge to done frees the effect's ordering key, as does an edge to failed unless `OrderingKey.blocks` is set. A
     replay of an effect that has freed its key makes it blocked instead of pending.
 
-    A reclaim removes the `claim_id`. It uses no attempt if the claim's worker had been asked to stop or, up to
-    MAX_EFFECT_ATTEMPTS times, if that worker ends the runs whose leases it cannot renew.
+    A reclaim removes the `claim_id`. It uses no attempt if the claim's worker had been asked to stop, if the effect
+    shared a batch or, up to MAX_EFFECT_ATTEMPTS times, if that worker ends the runs whose leases it cannot renew.
+    `_reclaim` in `store/transitions_codec.py` makes these exceptions.
     """
 
     name: str

@@ -435,7 +435,7 @@ class StoredEffect:
         return self._number("retries")
 
     @property
-    def expired_twice(self) -> bool:
+    def is_suspect(self) -> bool:
         """Whether it is suspected of killing its workers; see SUSPECT_ATTEMPTS."""
         return self.document.get("runs_alone") is True and self.attempts >= SUSPECT_ATTEMPTS
 

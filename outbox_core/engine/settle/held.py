@@ -145,9 +145,9 @@ class HeldJobs:
             return job in self._running or job in self._ended
 
     def has_suspect(self) -> bool:
-        """Return whether a waiting or running job may be what kills its workers; see `Effect.expired_twice`."""
+        """Return whether a waiting or running job may be what kills its workers; see `Effect.is_suspect`."""
         with self._lock:
-            return any(job.effect.expired_twice for job in (*self._waiting, *self._running))
+            return any(job.effect.is_suspect for job in (*self._waiting, *self._running))
 
     def is_waiting(self, job: Job) -> bool:
         """Return whether the job is still held and has not started."""

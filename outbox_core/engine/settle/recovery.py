@@ -11,13 +11,18 @@ settings, a lease lasts 30 s and is renewed every 10 s. Suppose that worker A is
    error restarts the series, so after an outage every live worker has time to renew.
 4. At 30 s the lease expires, by MongoDB's clock, and B reclaims the effect at its next check. One update makes the
    effect `pending` at its original due time, clears `claim_id`, adds 1 to `attempts`, and records the reclaim in
-   `history`. It also sets `runs_alone`, so that the effect is next claimed by itself. The update matches only an
-   expired lease, so it is harmless if worker C makes it too (E28).
-5. Any worker claims the effect under a new `claim_id`, and runs `send_invoice` again. A task that has used
-   MAX_EFFECT_ATTEMPTS fails instead, so that it cannot kill workers forever.
+   `history`. It also sets `runs_alone`, so that the effect is next claimed by itself, although it still runs beside
+   other jobs. The update matches only an expired lease, so it is harmless if worker C makes it too (E28).
+5. Any worker claims the effect under a new `claim_id`, and runs `send_invoice` again.
 
-The reclaim uses no attempt if A had been asked to stop (`HeldJobs.mark_shutdown`), if the call ran in a batch with
-others, or, a limited number of times, if A ends the runs whose leases it cannot renew (`cutoff.py`).
+A call cannot kill workers forever. Once it has used two attempts, it is a "suspect", of which a worker holds only one.
+After MAX_EFFECT_ATTEMPTS, which is 5 by default and unrelated to Celery's `max_retries`, the worker that claims it
+stores the outcome `Hung` instead of running it. Its `Kind` decides that: a task fails with Celery's `WorkerLostError`,
+so that its error handlers run (`tasks/running/attempt.py`), and `check_effect` in `run/jobs.py` stops a bot.
+
+The calls that A had claimed but not yet started also use an attempt, because their documents do not show the
+difference. The reclaim uses no attempt if A had been asked to stop (`HeldJobs.mark_shutdown`), if the call ran in a
+batch with others, or, a limited number of times, if A ends the runs whose leases it cannot renew (`cutoff.py`).
 
 If A was only frozen or disconnected, it may still finish the run. Until step 4, its renewals and its outcome are
 accepted, even if the lease has expired. After step 4 they match nothing, because their filter has the old `claim_id`.
@@ -25,8 +30,8 @@ When a renewal shows that the claim is lost, A ends the run if its pool can. If 
 warning and discards the late outcome with its follow-on tasks (`writer.py`). The task may thus run twice, but only one
 outcome is stored.
 
-If only a process of A's pool dies, no lease has to expire. A stores the outcome `Crashed` at once, which uses an
-attempt and makes the effect pending. The transactions that a dead worker leaves open are aborted by `abandoned.py`.
+If only a process of A's pool dies, no lease has to expire. A stores the outcome `Crashed` at once, which counts as
+a reclaim does. The transactions that a dead worker leaves open are aborted by `abandoned.py`.
 """
 
 from __future__ import annotations
@@ -69,8 +74,9 @@ class Recovery:
     because it is trying to renew, settle or release it. If the job never started, for example because the response to
     the claim was lost, the effect is released at once, which uses no attempt.
 
-    A worker reclaims nothing while it is stalled, for example by a blocked log. The same cause may stall the other
-    workers, so once it has gone, they get a whole series in which to renew.
+    A worker reclaims nothing while it is stalled, which means alive but blocked, for example by a full log pipe.
+    `worker/celery/stalls.py` detects that, and sets `may_reclaim`. The same cause may stall the other workers, so once
+    it has gone, they get a whole series in which to renew.
     """
 
     def __init__(

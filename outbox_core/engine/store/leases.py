@@ -1,4 +1,7 @@
-"""Find the expiring leases of all tenants on MongoDB, and record which runs a worker ends when it cannot renew them."""
+"""Find the expiring leases of all tenants on MongoDB, and record which runs a worker ends when it cannot renew them.
+
+The writes that renew and reclaim leases are in `reclaiming.py`.
+"""
 
 from __future__ import annotations
 

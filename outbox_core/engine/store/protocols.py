@@ -147,7 +147,7 @@ class EffectWriter(Protocol):
         If the first effect was reclaimed, it is claimed alone, so that an effect that kills its worker does not
         interrupt the same other effects each time (E28). Otherwise the claim is filled with effects that were not
         reclaimed. The claim omits the `skipped` tasks and the `slowed` work. If `suspects` is false, it also omits the
-        effects that have `expired_twice`.
+        effects that have `is_suspect`.
 
         `crowded` reduces contention between workers: if four times `limit` effects are due, an eighth of the claim is
         the oldest ones and the rest is a sample. `Claim.lost` reports contention.

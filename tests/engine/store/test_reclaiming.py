@@ -128,13 +128,13 @@ def test_a_claim_without_suspects_skips_only_effects_that_expired_twice(harness,
 
     _, suspect = claimed(harness)
     expire(harness)
-    assert [(one.effect_id, one.expired_twice) for one in take(suspects=False)] == [(suspect, False)]
+    assert [(one.effect_id, one.is_suspect) for one in take(suspects=False)] == [(suspect, False)]
     expire(harness)
     (retried,) = materialize(harness.acme, 1, now=harness.now(), first=2)
     harness.change("trigger_effects", retried, attempts=3)
-    assert [(one.effect_id, one.expired_twice) for one in take(suspects=False)] == [(retried, False)]
+    assert [(one.effect_id, one.is_suspect) for one in take(suspects=False)] == [(retried, False)]
     assert take(suspects=False) == ()
-    assert [(one.effect_id, one.expired_twice) for one in take(suspects=True)] == [(suspect, True)]
+    assert [(one.effect_id, one.is_suspect) for one in take(suspects=True)] == [(suspect, True)]
 
 
 @pytest.mark.promise("E26", "E35")
