@@ -90,14 +90,15 @@ def test_only_the_events_of_its_tenant_may_wait_for_a_claimed_launch(entries, ex
     assert kinds(entries, claimed_launches=frozenset({"acme"})) == expected
 
 
-def test_a_call_from_the_end_of_one_fault_counts_for_the_next_if_that_holds_its_claim():
+@pytest.mark.parametrize(("sent_at", "fault", "late"), [(99, FAULT, 0), (89, "earlier", 1)])
+def test_a_call_from_before_a_fault_counts_for_that_fault_unless_it_was_already_late(sent_at, fault, late):
     history = History()
-    for entry in work("a", 130, sent_at=99):
+    for entry in work("a", 120, sent_at=sent_at):
         history.add(entry)
-    earlier = Outage(fault="earlier", since=50, until=90, recovered_at=99.5)
+    earlier = Outage(fault="earlier", since=40, until=85, recovered_at=99.5)
     later = Outage(fault=FAULT, since=SINCE, until=UNTIL, claimed=CLAIMED)
-    found = judge(history, [earlier, later])
-    assert (found["earlier"].calls, found[FAULT].longest_claimed_delay_s, found[FAULT].violations) == (0, 31, [])
+    found = judge(history, [earlier, later])[fault]
+    assert (found.calls, found.late) == (1, late)
 
 
 @pytest.mark.parametrize(

@@ -81,7 +81,7 @@ class _Judge:
         self._no_outage = Outage(fault=NO_FAULT)
         self._figures = {outage.fault: Figures() for outage in (*outages, self._no_outage)}
         self._calls = {call.label: call for call in history.calls}
-        self._claimed = {outage.fault: self._claimed_work(outage) for outage in outages}
+        self._claimed = {outage.fault: self._claimed_work(outage) for outage in (*outages, self._no_outage)}
 
     def run(self):
         for call in self._history.calls:
@@ -103,10 +103,14 @@ class _Judge:
         return labels | keys
 
     def _outage_during(self, since, until):
-        return next(iter(self._outages_during(since, until)), self._no_outage)
+        """Return the fault during which a call waited.
 
-    def _outages_during(self, since, until):
-        return [outage for outage in self._outages if outage.since <= until and since <= outage.recovered_at]
+        A call that is sent just before a fault begins also waits during the recovery from the previous one. It counts
+        for the new fault, unless it was already late when that began.
+        """
+        during = [outage for outage in self._outages if outage.since <= until and since <= outage.recovered_at]
+        first, *later = during or [self._no_outage]
+        return next((outage for outage in later if outage.since - since <= first.limits.delay_s), first)
 
     def _waits_for_claim(self, call, outage):
         is_behind_task = not self._claimed[outage.fault].isdisjoint({call.label, call.ordering_key, call.after})
@@ -134,10 +138,7 @@ class _Judge:
         if due_at is None or call.state != COMMITTED:
             return
         started_at = self._history.start_of(call)
-        # A call that was sent as one fault ended may have been claimed by the worker that the next one affects.
-        outages = self._outages_during(due_at - call.waits_s, due_at if started_at is None else started_at)
-        claiming = [outage for outage in outages if self._waits_for_claim(call, outage)]
-        outage = [*claiming, *outages, self._no_outage][0]
+        outage = self._outage_during(due_at - call.waits_s, due_at if started_at is None else started_at)
         figures = self._figures[outage.fault]
         figures.calls += 1
         if not self._history.has_finished(call):
@@ -147,7 +148,8 @@ class _Judge:
         if outage.limits.stops_postgres:
             is_relayed = call.label.startswith(FROM_POSTGRES)
             due_at = max(due_at, outage.until if is_relayed else call.returned_at + call.waits_s)
-        self._check_delay(outage, call.label, started_at - due_at, waits_for_claim=bool(claiming))
+        waits_for_claim = self._waits_for_claim(call, outage)
+        self._check_delay(outage, call.label, started_at - due_at, waits_for_claim=waits_for_claim)
 
     def _check_delay(self, outage, label, delay_s, *, waits_for_claim):
         figures = self._figures[outage.fault]
