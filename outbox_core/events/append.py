@@ -120,9 +120,9 @@ def append_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEven
         return _append(store, runtime, traced(events, carrier), allocate, data_bytes)
 
 
-def publish_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], *, may_stage: bool) -> None:
+def publish_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> None:
     """Like `append_events`. Nobody waits for the numbers, so the events may be staged behind those that are."""
-    if not may_stage:
+    if not store.log.has_staged:
         append_events(store, runtime, events)
     elif not stage_if_others_wait(store, runtime, events):
         data_bytes = sum(json_bytes(dict(event.data), "data") for event in events)

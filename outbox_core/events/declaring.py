@@ -30,7 +30,6 @@ from outbox_core.events.versions import declared_by, reporting, versions_of, wit
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.engine.model.workers import Worker
     from outbox_core.events.subscriptions import Route, Subscription
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
@@ -47,11 +46,6 @@ _ID_IS_TAKEN = (
     "rename the task, or add that subscription under another id and remove it"
 )
 _log = logging.getLogger("outbox.subscriptions")
-
-
-def earlier_workers(workers: Sequence[Worker]) -> list[Worker]:
-    """Return the live workers of releases that would drain past a declared subscription, and drop its launches."""
-    return [worker for worker in workers if worker.alive and worker.declared is None]
 
 
 def subscriptions_of(store: Store, tenant_id: str) -> list[Subscription]:
@@ -74,7 +68,7 @@ def remove_declared(store: Store, sub_id: str) -> None:
 
 
 class SubscriptionSync:
-    """One process's part. `sync` also finds the `routes` of its subscribed tasks, and the `earlier` workers."""
+    """One process's part. `sync` also finds the `routes` of its subscribed tasks."""
 
     def __init__(self, store: Store, runtime: Runtime, hand_over: Callable[[Handover], bool] | None = None) -> None:
         """`hand_over` returns whether it has finished. Without it, a version that needs that is left to the workers."""
@@ -87,7 +81,6 @@ class SubscriptionSync:
         self._since: dict[str, float] = {}
         self._overlaps: set[tuple[str, str]] = set()
         self.routes: Mapping[str, Route] = {}
-        self.earlier: Sequence[Worker] = ()
 
     @cached_property
     def _own(self) -> dict[str, Subscription]:
@@ -101,7 +94,7 @@ class SubscriptionSync:
         if state is None or state != self._synced_state:
             self._synced_state = None
             self._sync_despite_conflicts(before)
-            if not (self._is_new or self._has_more_to_do or self.earlier):
+            if not (self._is_new or self._has_more_to_do):
                 self._synced_state = state
 
     def _sync_despite_conflicts(self, before: Mapping[str, float]) -> None:
@@ -126,7 +119,6 @@ class SubscriptionSync:
         # A starting worker reports, and then writes. With the reads in this order, its version is not dropped.
         stored = declarations.all()
         deployment = Deployment(self._store, runtime, self._own, stored)
-        self.earlier = earlier_workers(deployment.live)
         in_use = [one for one in stored.values() if one.state in IN_USE]
         foreign = {one.subscription.sub_id for one in in_use if deployment.is_foreign(one)}
         self.routes = {name: task.route for name in sorted(targets - foreign) if (task := runtime.tasks.get(name))}
@@ -233,9 +225,7 @@ class SubscriptionSync:
         return replace(_with_matches(old, matches), is_task_deleted=False, service=service)
 
     def _activated(self, declaration: Declaration) -> Declaration:
-        if self.earlier:
-            self._warn(declaration)
-        elif declaration.state is DeclarationState.WAITING:
+        if declaration.state is DeclarationState.WAITING:
             begun = replace(declaration.subscription, created_at=self._store.maintenance.now())
             return replace(declaration, subscription=begun, state=DeclarationState.ACTIVE)
         return declaration
@@ -292,18 +282,6 @@ class SubscriptionSync:
             if successor.subscription.catch_up is CatchUp.UNMATCHED:
                 self._put(replace(successor, subscription=replace(successor.subscription, catch_up=CatchUp.ALL)))
         return self._hand_over(handover)
-
-    def _warn(self, declaration: Declaration) -> None:
-        text = f"task {declaration.subscription.sub_id}: {hindrance(declaration, self.earlier)}"
-        if self._runtime.log_throttle.is_time(text, self._runtime.clock.monotonic()):
-            _log.warning("%s", text)
-
-
-def hindrance(declaration: Declaration, earlier: Sequence[Worker]) -> str:
-    """Say what workers of an earlier release mean for a declaration."""
-    effect = "is not active" if declaration.state is DeclarationState.WAITING else "misses events"
-    names = ", ".join(worker.name for worker in earlier)
-    return f"its subscription {effect} while workers of 0.3.0 or earlier are live ({names:.200})"
 
 
 def _with_matches(declaration: Declaration, matches: Sequence[Match]) -> Declaration:

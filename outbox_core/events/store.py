@@ -339,7 +339,7 @@ class DeclarationState(StrEnum):
     """Only an active declaration matches events. The stored launches of the others still run."""
 
     WAITING = "waiting"
-    """Workers of an earlier release are live."""
+    """It has not begun. Releases 0.4.0 to 0.6.0 stored this state while a worker of 0.3.0 or earlier was alive."""
     ACTIVE = "active"
     ENDED = "ended"
     """Its task no longer has `on`."""

@@ -28,7 +28,6 @@ from outbox_core.errors import (
 )
 from outbox_core.events.append import (
     Appended,
-    append_in_session,
     append_own_staged,
     as_appended,
     check_event,
@@ -221,21 +220,17 @@ def store_events(store: Store, runtime: Runtime, events: Sequence[TenantEvent], 
         by_tenant[one.tenant_id].append(one.event)
     with failing_last(runtime.checks):
         for tenant_id, own in by_tenant.items():
-            _store_tenants_events(store, runtime, store.tenant(tenant_id), own, within)
+            _store_tenants_events(store.tenant(tenant_id), runtime, own, within)
 
 
-def _store_tenants_events(
-    store: Store, runtime: Runtime, tenant: TenantStore, events: Sequence[NewEvent], within: object
-) -> None:
+def _store_tenants_events(tenant: TenantStore, runtime: Runtime, events: Sequence[NewEvent], within: object) -> None:
     if within is None:
-        publish_events(tenant, runtime, events, may_stage=tenant.log.has_staged and store.workers.may_stage())
+        publish_events(tenant, runtime, events)
     elif isinstance(within, OutboxTransaction):
         for event in events:
             within.append_event(event, store=tenant)
-    elif store.workers.may_stage():
-        stage_in_session(tenant, runtime, events, within)
     else:
-        append_in_session(tenant, runtime, events, within)
+        stage_in_session(tenant, runtime, events, within)
 
 
 def run_in_session(

@@ -14,11 +14,11 @@ from outbox_core.common.ids import TASKS
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.model.workers import Service
 from outbox_core.errors import AccessDeniedError, OutboxError, UnreachableError
-from outbox_core.events.declaring import IN_USE, earlier_workers, hindrance
+from outbox_core.events.declaring import IN_USE
 from outbox_core.events.shared import shared_subscriptions
 from outbox_core.events.versions import declared_by
 from outbox_core.handlers import load_bots, registry
-from outbox_core.operations.check_results import MAX_LISTED, CheckResult, finding_of
+from outbox_core.operations.check_results import CheckResult, finding_of
 from outbox_core.operations.clock_checks import clock_difference, future_times
 from outbox_core.operations.events.unmatched import unmatched_types
 from outbox_core.operations.limits.reading import KnownLimits
@@ -185,6 +185,7 @@ class Doctor:
                 break
         else:
             named_queues = self._in_use.queues if mongo else ()
+            yield from self._unsupported_workers()
             yield from self._times_and_waits()
             yield from self._changed_workflows()
             yield from self._event_types()
@@ -227,6 +228,13 @@ class Doctor:
     def _unless_refused(self, fix: str) -> str:
         """Return the fix for work that workers have not done, unless no worker could do it."""
         return _after_refusal(self._refusal) if self._refusal else fix
+
+    def _unsupported_workers(self) -> Iterator[tuple[str, CheckResult]]:
+        """Yield a result only if a worker is alive whose release is too old to run beside this one."""
+        names = [worker.name for worker in latest_workers(self._outbox) if worker.alive and not worker.relays_staged]
+        text = "these workers of 0.4.0 or earlier can skip events and repeat unique calls beside this release:"
+        if finding := finding_of(names, text, "stop them, or replace them with workers of 0.5.0 or later"):
+            yield "unsupported workers", finding
 
     def _times_and_waits(self) -> Iterator[tuple[str, CheckResult]]:
         """Yield the results of the checks of clocks and of overdue work that have something to report."""
@@ -397,9 +405,6 @@ class Doctor:
 
     def _subscriptions(self) -> CheckResult:
         stored = {sub_id: one for sub_id, one in self._outbox.store.declarations.all().items() if one.state in IN_USE}
-        if stored and (earlier := earlier_workers(self._outbox.store.workers.all())):
-            found = [f"{sub_id}: {hindrance(one, earlier)}" for sub_id, one in stored.items()]
-            return CheckResult("error", "; ".join(found[:MAX_LISTED]), "upgrade or stop those workers")
         active = {sub_id for sub_id, one in stored.items() if one.subscription.enabled}
         missing = sorted(declared_by(self._outbox.tasks).keys() - active)
         fix = self._unless_refused("start a worker that has these tasks, or run `celery -A APP outbox schema`")

@@ -140,7 +140,7 @@ class TaskMethods(OutboxBase):
         texts = self._texts_of_earlier_rows(tasks) if within is None else ()
         if texts and self._stored_behind_rows(texts, partial(encode_calls, tasks)):
             return None
-        if within is not None and any(task.unique for task in tasks) and self._may_stage_calls():
+        if within is not None and any(task.unique for task in tasks) and self._has_relay:
             tasks = list(map(_staged_if_unique, tasks))
         return enqueue_tasks(self.store, self.runtime, tasks, within)
 
@@ -159,9 +159,6 @@ class TaskMethods(OutboxBase):
             return True
         reported = {name for worker in workers for name in worker.tasks}
         return not names <= reported or any(not names.isdisjoint(worker.keyed) for worker in workers)
-
-    def _may_stage_calls(self) -> bool:
-        return self._has_relay and self.store.workers.may_stage()
 
     def _uncommitted_check(self, session: object, tasks: Sequence[NewTask]) -> Callable[[], bool]:
         """Other SQL libraries cannot tell one transaction from the next, so a call is looked for instead."""

@@ -85,7 +85,6 @@ NAMED_EDGES = {
     "outbox_core/worker/celery/publishing.py",
     "outbox_core/worker/celery/receiving.py",
     "outbox_core/worker/celery/request.py",
-    "outbox_core/worker/celery/step.py",
     "outbox_core/worker/celery/unacked.py",
     "outbox_core/worker/celery/unrecorded.py",
     "outbox_core/worker/lifecycle_consumer.py",

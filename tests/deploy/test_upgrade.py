@@ -4,7 +4,6 @@ import os
 
 import psutil
 import pytest
-import redis
 from pymongo import MongoClient
 
 from outbox_core.dev import EmbeddedMongo
@@ -13,10 +12,8 @@ from tests.deploy.site import HOSTED
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
-RELEASE = "cca9474"
+RELEASES = {"0.1.0": "cca9474", "0.2.0.dev0": "ddef714", "0.4.0": "9405222", "0.5.0": "d658bd7", "0.6.0": "de950d6"}
 TENANTS = ("a", "b", "c")
-BEFORE_DISPATCHER = "ddef714"
-MAX_HINTS = 1_000
 SENDER = """
 import itertools, pathlib, sys, time
 from tests.deploy.application import app
@@ -36,7 +33,7 @@ with (folder / "sent").open("w") as sent:
             print(app.tasks["tally"].delay().id, file=sent)
         time.sleep(0.5)
 """
-"""A program of the old release, which publishes hints."""
+"""A program of the old release."""
 
 
 def extract(site, commit):
@@ -47,75 +44,103 @@ def extract(site, commit):
     return {"cwd": folder, "PYTHONPATH": str(folder)}
 
 
-@pytest.mark.soak_variants
-@pytest.mark.promise("O08")
-@pytest.mark.parametrize("app", [HOSTED, "tasks"])
-def test_a_rolling_upgrade_to_the_dispatcher_under_load_commits_every_effect_once(site, redis_server, app):
-    old = extract(site, BEFORE_DISPATCHER)
-    site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
-    site.database.create_collection("counted")
-    rows, broker = site.database.trigger_effects, site.enter(redis.Redis.from_url(redis_server.url))
-    old_workers, old_beat = [site.worker(app=app, **old), site.worker(app=app, **old)], site.beat(app, **old)
-    for tenant, bot_id in zip(
-        TENANTS, ("count-it", "count-it", "in-turn" if app == HOSTED else "count-it"), strict=True
-    ):
-        site.outbox.subscribe(tenant, "s", bot_id)
-    site.outbox.subscribe("b", "plain", "note-it")
-    old_sender = site.start("python", "-c", SENDER, app, site.folder, ready="sending", **old)
+class Upgrade:
+    """Two workers, beat and a sender of an old release, and the calls that a sender of this release makes."""
 
-    def send(number):
+    def __init__(self, site, release, app):
+        self.site, self.app = site, app
+        self.old = old = extract(site, RELEASES[release])
+        site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
+        site.database.create_collection("counted")
+        self.rows = site.database.trigger_effects
+        self.old_workers = [site.worker(app=app, **old), site.worker(app=app, **old)]
+        self.old_beat = site.beat(app, **old)
+        bot_ids = ("count-it", "count-it", "in-turn" if app == HOSTED else "count-it")
+        for tenant, bot_id in zip(TENANTS, bot_ids, strict=True):
+            site.outbox.subscribe(tenant, "s", bot_id)
+        site.outbox.subscribe("b", "plain", "note-it")
+        self.old_sender = site.start("python", "-c", SENDER, app, site.folder, ready="sending", **old)
+
+    def send(self, number):
         tenant = TENANTS[number % 3]
-        site.outbox.append(tenant, type="order", event_id=number)
-        if app != HOSTED:
+        self.site.outbox.append(tenant, type="order", event_id=number)
+        if self.app != HOSTED:
             return [f"{tenant}|{number}|s"]
         options = [{}, {"countdown": 2}, {"ordering_key": "key"}][number % 3]
-        return [f"{tenant}|{number}|s", site.tally.apply_async(task_id=f"task-{number}", **options).id]
+        return [f"{tenant}|{number}|s", self.site.tally.apply_async(task_id=f"task-{number}", **options).id]
 
-    def await_work_by(*workers):
-        since, kind = site.outbox.store.maintenance.now(), "#task" if app == HOSTED else "s"
+    def await_work_by(self, *workers):
+        since, kind = self.site.outbox.store.maintenance.now(), "#task" if self.app == HOSTED else "s"
         for worker in workers:
             pids = [worker.pid, *(child.pid for child in psutil.Process(worker.pid).children())]
             own = {"$regex": f":({'|'.join(map(str, pids))}):"}
             query = {"state": "done", "sub_id": kind, "claimed_by": own, "done_at": {"$gt": since}}
-            wait_until(lambda query=query: rows.find_one(query), 120, f"work by {worker.log}")
+            wait_until(lambda query=query: self.rows.find_one(query), 120, f"work by {worker.log}")
 
-    def hints_waiting():
-        return sum(broker.llen(queue) for queue in ("celery.outbox", "drain", "effects"))
+    def stop_old_sender(self):
+        (self.site.folder / "stop").touch()
+        wait_until(lambda: self.old_sender.poll() == 0, 60, "the old sender ends")
 
-    with site.load(send, pause=0.4) as expected:
-        await_work_by(*old_workers)
+    def assert_all_ran_once(self, expected, *new_workers):
+        site = self.site
+        site.assert_once([*expected, *(site.folder / "sent").read_text().split()])
+        wait_until(lambda: not self.rows.find_one({"state": {"$ne": "done"}}), 90, "the plain bot")
+        assert "Traceback" not in "".join(worker.log.read_text() for worker in new_workers)
+        assert site.run("outbox", "audit", "--json")["proven"]
+        assert site.run("outbox", "audit", "--json", **self.old)["proven"]
+
+    def unsupported_workers(self):
+        checks = self.site.run("outbox", "doctor", "--json", code=None)["checks"]
+        return [one["status"] for one in checks if one["check"] == "unsupported workers"]
+
+
+@pytest.mark.promise("O08")
+@pytest.mark.parametrize(
+    ("release", "app"), [("0.6.0", HOSTED), ("0.5.0", HOSTED), pytest.param("0.6.0", "tasks", marks=pytest.mark.soak)]
+)
+def test_a_rolling_upgrade_under_load_commits_every_effect_once(site, release, app):
+    upgrade = Upgrade(site, release, app)
+    old_workers = upgrade.old_workers
+    with site.load(upgrade.send, pause=0.4) as expected:
+        upgrade.await_work_by(*old_workers)
         site.run("outbox", "schema")
+        assert upgrade.unsupported_workers() == []
         first = site.worker(app=app)
-        await_work_by(first)
-        # A new worker finds work sooner, so the old ones are certain to get some only while it is suspended.
-        psutil.Process(first.pid).suspend()
-        await_work_by(*old_workers)
-        psutil.Process(first.pid).resume()
-        await_work_by(first)
+        upgrade.await_work_by(first, *old_workers)
         old_workers[0].kill()
         second = site.worker(app=app)
-        old_beat.stop()
+        upgrade.old_beat.stop()
         site.beat(app)
-        await_work_by(first, second)
+        upgrade.await_work_by(first, second)
         old_workers[1].stop()
-        await_work_by(first, second)
-        for hint in broker.lrange("celery.outbox", 0, 0):
-            broker.lpush("celery.outbox", *[hint] * MAX_HINTS)  # As after a much longer time.
-        site.progress(40)
-        (site.folder / "stop").touch()
-        wait_until(lambda: old_sender.poll() == 0, 60, "the old sender ends")
-    site.assert_once([*expected, *(site.folder / "sent").read_text().split()])
-    wait_until(lambda: not rows.find_one({"state": {"$ne": "done"}}), 90, "the plain bot")
-    wait_until(lambda: hints_waiting() <= MAX_HINTS, 90, "the old sender's hints are bounded")
-    assert "Traceback" not in first.log.read_text() + second.log.read_text()
-    assert site.run("outbox", "audit", "--json")["proven"]
-    assert site.run("outbox", "audit", "--json", **old)["proven"]
+        upgrade.await_work_by(first, second)
+        upgrade.stop_old_sender()
+    upgrade.assert_all_ran_once(expected, first, second)
+
+
+@pytest.mark.soak_variants
+@pytest.mark.promise("O08")
+@pytest.mark.parametrize(("release", "findings"), [("0.4.0", ["error"]), ("0.2.0.dev0", [])])
+def test_new_workers_finish_the_work_of_a_release_whose_workers_have_stopped(site, release, findings):
+    upgrade = Upgrade(site, release, HOSTED)
+    site.progress(10)
+    site.run("outbox", "schema")
+    assert upgrade.unsupported_workers() == findings
+    upgrade.old_workers[0].kill()
+    upgrade.old_workers[1].stop()
+    upgrade.old_beat.stop()
+    wait_until(lambda: upgrade.rows.count_documents({"state": "pending"}) >= 3, 60, "work of the old sender")
+    with site.load(upgrade.send, pause=0.4) as expected:
+        worker = site.worker(app=HOSTED)
+        upgrade.await_work_by(worker)
+        upgrade.stop_old_sender()
+    upgrade.assert_all_ran_once(expected, worker)
 
 
 @pytest.mark.soak
 @pytest.mark.promise("O08")
-def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
-    old = extract(site, RELEASE)
+def test_the_first_release_is_upgraded_under_load_through_every_schema_step(site):
+    old = extract(site, RELEASES["0.1.0"])
     site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
     site.database.create_collection("counted")
     old_workers, old_beat = [site.worker(**old), site.worker(**old)], site.beat(**old)
@@ -128,11 +153,6 @@ def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
         tenant = TENANTS[number % 3]
         site.outbox.append(tenant, type="order", event_id=number)
         return [f"{tenant}|{number}|s"]
-
-    def versions_since(moment):
-        """Only the new version stores a rank."""
-        rows = site.database.trigger_effects.find({"state": "done", "created_at": {"$gt": moment}})
-        return {"rank" in row for row in rows}
 
     with site.load(send) as expected:
         site.progress()
@@ -157,20 +177,12 @@ def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
             "history",
         ]
         site.progress()
-        new_worker = psutil.Process(site.worker().pid)
-        site.beat()
-        site.progress(100)
-        mixed = site.outbox.store.maintenance.now()
-        wait_until(lambda: True in versions_since(mixed), 60, "work by the new version")
-        # The new worker finds events sooner, so the old ones are certain to get some only while it is suspended.
-        new_worker.suspend()
-        wait_until(lambda: versions_since(mixed) == {True, False}, 60, "work by both versions")
-        new_worker.resume()
         old_workers[0].kill()
-        site.progress()
         old_workers[1].stop()
         old_beat.stop()
-        site.progress()
+        site.worker()
+        site.beat()
+        site.progress(100)
     site.assert_once(expected)
     done = {"sub_id": "plain", "outcome": "delivered"}
     wait_until(lambda: site.database.trigger_effects.count_documents(done) == len(expected), 90, "the plain bot")

@@ -8,8 +8,8 @@ from celery import Celery, Task
 from outbox_core import ConfigurationError, DurableTask, InvalidInputError, Match, install
 from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.events.declaring import SubscriptionSync
+from outbox_core.events.store import DeclarationState
 from outbox_core.events.versions import declared_by
-from outbox_core.operations.doctor import Doctor
 from outbox_core.operations.handover import Handovers
 from outbox_core.testing import OutboxTest
 
@@ -126,20 +126,20 @@ class Fleet:
         self.settings = settings
         self.live = {}
 
-    def start(self, name, types=None, task="mail", *, is_earlier=False):
+    def start(self, name, types=None, task="mail"):
         def function(_event):
             pass
 
         app = Celery("shop", task_cls=DurableTask, set_as_current=False)
         app.task(function, name=task, shared=False, on=types and Match(types=types))
         tasks = install(app, self.settings).tasks
-        declared = None if is_earlier else [one.version for one in declared_by(tasks).values()]
+        declared = [one.version for one in declared_by(tasks).values()]
         fields = {"queues": (), "default_queue": "", "tasks": [task], "pool": "", "concurrency": 1, "running": 0}
         report = WorkerReport(worker_id=name, name=name, declared=declared, **fields)
         store = self.kit.outbox.store
         runtime = replace(self.kit.outbox.runtime, tasks=tasks, worker=name)
         sync = SubscriptionSync(store, runtime, Handovers(store, runtime).carry_out)
-        self.live[name] = (report, (lambda: None) if is_earlier else sync.sync)
+        self.live[name] = (report, sync.sync)
         return self.run(0)
 
     def stop(self, name):
@@ -199,11 +199,10 @@ def test_a_removal_lasts_until_a_worker_starts(fleet, cli):
     assert fleet.start("next", ["a"]) == ["a"]
 
 
-def test_a_declared_subscription_waits_for_the_workers_of_an_earlier_release_and_says_so(fleet, kit, caplog):
-    fleet.start("released", is_earlier=True)
-    assert fleet.start("own", ["a"]) == fleet.run(120) == []
-    text = "is not active while workers of 0.3.0 or earlier are live (released)"
-    assert text in caplog.text
-    assert text in Doctor(kit.outbox, "worker", list)._subscriptions().text
-    fleet.stop("released")
-    assert fleet.run(0) == ["a"]
+def test_a_subscription_that_an_earlier_release_has_left_waiting_becomes_active(fleet, kit):
+    fleet.start("old", ["a"])
+    fleet.stop("old")
+    declarations = kit.outbox.store.declarations
+    assert declarations.put(replace(declarations.all()["mail"], state=DeclarationState.WAITING))
+    assert fleet.run(0) == []
+    assert fleet.start("new", ["a"]) == ["a"]

@@ -146,6 +146,24 @@ def test_doctor_accepts_a_worker_of_0_5_0_in_the_only_service(services):
     assert services.findings(shop) == {}
 
 
+@pytest.mark.promise("O08")
+def test_doctor_names_the_live_workers_of_0_4_0(services, mongo_harness):
+    shop = services.add("shop", "shop", {"send": {}})
+    workers = shop.outbox.store.workers
+    for name in ("first", "second", "stopped"):
+        workers.record(report(name, default_queue="shop", stopped=name == "stopped"))
+    # Senders of 0.5.0 and 0.6.0 read this field too.
+    assert mongo_harness.database["workers"].count_documents({"relays_staged": True}) == 4
+    assert services.findings(shop) == {}
+    mongo_harness.database["workers"].update_many({"name": {"$ne": "shop"}}, {"$unset": {"relays_staged": ""}})
+    finding = services.findings(shop)["unsupported workers"]
+    assert (finding.status, finding.text.rpartition(": ")[2]) == ("error", "first, second")
+    for name in ("first", "second"):
+        mongo_harness.change("workers", f"id of {name}", stopped=True)
+    mongo_harness.database["workers"].delete_one({"name": "shop"})
+    assert "unsupported workers" not in services.findings(shop)
+
+
 @pytest.mark.parametrize(("sender", "is_reported"), [(None, True), ("web", True), ("shop", False)])
 def test_doctor_reports_a_waiting_call_that_either_service_could_run(services, sender, is_reported):
     shop = services.add("shop", "shop", {"common": {}})

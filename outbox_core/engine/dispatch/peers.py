@@ -5,7 +5,6 @@ every write to any collection, so only one worker, the listener, opens a stream 
 topics for which it can listen, and the one with the lowest id is the listener.
 
 The workers need not agree. A worker that has died or is not known yet causes only a lost race, or a wait for a poll.
-Workers of release 0.4.0 have other names for their topics, so they listen among themselves.
 """
 
 from __future__ import annotations

@@ -115,6 +115,8 @@ class WorkerReport:
     """Some of its tasks whose results in `backends` expire later than their calls."""
     postgres: str | None = ""
     """Its `Settings.postgres_location`, or None in release 0.5.0."""
+    relays_staged: bool = True
+    """False in release 0.4.0 and earlier. Senders of 0.5.0 and 0.6.0 stage work only if all live workers report it."""
 
     @property
     def service(self) -> Service:
@@ -167,12 +169,6 @@ class WorkerStore(Protocol):
 
     def default_queues(self) -> frozenset[str]:
         """Return the default queues that workers have reported or, without reports, those of the newest calls."""
-
-    def may_stage(self) -> bool:
-        """Return whether work may be staged, because no worker of release 0.4.0 or earlier is alive.
-
-        The answer is kept for a few seconds. Never raises.
-        """
 
 
 def current_workers(workers: Sequence[Worker]) -> list[Worker]:

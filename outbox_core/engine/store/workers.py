@@ -10,12 +10,12 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import EVENTS_KEY
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.stored_queues import broker_queue
-from outbox_core.engine.model.workers import CODE_FIELDS, SILENT_AFTER
+from outbox_core.engine.model.workers import CODE_FIELDS
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.engine.store.workers_codec import WORKERS, decode_workers, report_update
-from outbox_core.errors import AccessDeniedError, TransientError
-from outbox_core.stores.mongo.client import TOLERANT, estimated_now
+from outbox_core.errors import AccessDeniedError
+from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
@@ -36,8 +36,6 @@ class MongoWorkers:
 
     def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
         self._clock = clock
-        self._may_stage = True
-        self._checked_at = -math.inf
         self._database = database
         self._workers = database.get_collection(WORKERS, codec_options=TOLERANT)
         self._last: WorkerReport | None = None
@@ -93,16 +91,3 @@ class MongoWorkers:
         effects = self._database.get_collection(EFFECTS, codec_options=TOLERANT)
         with translated():
             return list(effects.aggregate(stages, hint={"$natural": -1}, batchSize=sample + 1))
-
-    def may_stage(self) -> bool:
-        if self._clock.monotonic() - self._checked_at >= _ANSWER_KEPT_S:
-            with suppress(TransientError):  # A role may lack the collection, and the next write reports an outage.
-                self._may_stage = not self._has_earlier_release()
-            self._checked_at = self._clock.monotonic()
-        return self._may_stage
-
-    def _has_earlier_release(self) -> bool:
-        """Return whether a live worker runs a release that cannot complete staged work."""
-        live = {"seen_at": {"$gt": estimated_now(self._database) - SILENT_AFTER}, "stopped": {"$ne": True}}
-        with translated():
-            return self._workers.find_one({**live, "relays_staged": {"$ne": True}}, ["_id"]) is not None

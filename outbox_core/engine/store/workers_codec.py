@@ -30,7 +30,6 @@ def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list
     lists["retentions"] = [[bot_id, keep.total_seconds()] for bot_id, keep in report.retentions.items()]
     values = asdict(report) | lists
     fields = {name: {"$literal": value} for name, value in values.items() if name not in {"worker_id", *unchanged}}
-    fields["relays_staged"] = {"$literal": True}
     return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
 
 
@@ -72,6 +71,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         backends=None if document.get("backends") is None else _names(document["backends"]),
         with_lasting_results=_names(document.get("with_lasting_results")),
         postgres=None if document.get("postgres") is None else stored_text(document, "postgres"),
+        relays_staged=document.get("relays_staged") is True,
         started_at=document["started_at"],
         seen_at=document["seen_at"],
         alive=not stopped and now - document["seen_at"] < SILENT_AFTER,
@@ -79,7 +79,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
 
 
 def decode_peer(document: Mapping[str, Any]) -> Peer:
-    """Decode the fields of a report by which workers divide new work. A worker of an earlier release has no topics."""
+    """Decode the fields of a report by which workers divide new work."""
     topics = frozenset(_names(document.get("topics")))
     return Peer(str(document["_id"]), topics, document.get("full") is True, stored_count(document, "concurrency"))
 

@@ -53,7 +53,7 @@ class MongoDeclarations:
         fields |= {"state": declaration.state.value, "is_task_deleted": declaration.is_task_deleted}
         fields["service"] = declaration.service._asdict()
         fields["rev"] = declaration.rev + 1
-        # A worker of release 0.4.0 that starts with one of these versions leaves the newest in place.
+        # After a rollback, release 0.4.0 would ignore a declaration without this field, and its task would miss events.
         fields["former"] = list(versions_of(declaration.subscription))[1:]
         query = {"_id": fields.pop("_id"), "tenant_id": ALL_TENANTS, "rev": declaration.rev}
         return not write_unless_duplicate(self._subscriptions, [UpdateOne(query, {"$set": fields}, upsert=True)])

@@ -146,14 +146,6 @@ def consumed_queues(app: Any) -> set[str] | None:
     return {queue["name"] for queues in replies.values() for queue in queues}
 
 
-def trim_queue(app: Any, queue: str, limit: int) -> None:
-    """Empty a queue if it exists and holds more than `limit` messages. Broker errors propagate."""
-    with bounded_connection(app) as connection:
-        producer = connection.Producer(auto_declare=False)
-        if waiting_in(producer, queue) > limit:
-            producer.channel.queue_purge(queue)
-
-
 def _sentinel(url: str) -> tuple[str, dict[str, Any]]:
     """Return the URL for kombu and its transport options. Master options on any node apply to all."""
     nodes = [urlsplit(node if "://" in node else f"sentinel://{node}") for node in url.split(";") if node]

@@ -14,7 +14,6 @@ from outbox_core.engine.dispatch.loop import POLL_S, Loop
 from outbox_core.engine.model.workers import GONE_AFTER, RECORD_INTERVAL
 from outbox_core.tasks.periodic.entries import entry_key, entry_name, read_entries
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT, Entries, Firing
-from outbox_core.tasks.periodic.occurrences import stored_call
 from outbox_core.tasks.periodic.stored import HIDDEN, beat_key, digest
 from outbox_core.tasks.periodic.syncing import EntrySync
 from outbox_core.worker.celery.internals.beat import wrap_sending, wrap_tick
@@ -106,10 +105,7 @@ class PeriodicBeat:
         return min(POLL_S, self._firing.fire(GONE_AFTER + timedelta(seconds=now - self._firing_since)).wait_s)
 
     def _read_workers(self, now: float) -> None:
-        """A worker of an earlier release does not say which app it runs."""
-        tasks = {stored_call(entry.definition).bot_id for entry in self._entries.by_key.values()}
-        live = [worker for worker in self._outbox.store.workers.all() if worker.alive]
-        own = [one for one in live if one.app == self._entries.app or (not one.app and tasks & set(one.tasks))]
+        own = [one for one in self._outbox.store.workers.all() if one.alive and one.app == self._entries.app]
         self._of_workers = frozenset(token.partition("|")[0] for worker in own for token in worker.schedules)
         workers_fire = any(worker.periodic for worker in own)
         if not self._has_taken_over and not workers_fire:

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from celery import bootsteps
 from celery.worker import state
 
-from outbox_core.engine.dispatch.loop import IDLE, Loop
-from outbox_core.engine.model.stored_queues import TICKS_SUFFIX
 from outbox_core.handlers import registry
 from outbox_core.outbox import Outbox
-from outbox_core.worker.celery.broker import keep_reconnecting, trim_queue
+from outbox_core.worker.celery.broker import keep_reconnecting
 from outbox_core.worker.celery.control import extend_panel
 from outbox_core.worker.celery.failed_start import exit_on_error
 from outbox_core.worker.celery.feeder import PoolFeeder, is_requested
@@ -31,9 +27,6 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("outbox.dispatcher")
 
-_TRIM_INTERVAL = timedelta(minutes=1)
-_MAX_FORMER_HINTS = 1_000
-
 
 class DispatcherStep(bootsteps.StartStopStep):
     """Starts once, even without a broker, and stops only after the pool."""
@@ -48,7 +41,6 @@ class DispatcherStep(bootsteps.StartStopStep):
         self._mailbox = BrokerMailbox(consumer.app)
         self._service: WorkerService | None = None
         self._guard: BrokerGuard | None = None
-        self._trimmer = Loop("trimming the hint queues of earlier releases", self._trim, on_demand=True)
         keep_reconnecting(consumer.app)  # The consumer reads these settings before it starts any step.
         consumer.outbox_service = None
         consumer.outbox_intake = Intake(consumer, self._feeder)
@@ -85,10 +77,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         service = WorkerService(self._create_outbox, feeder, self._mailbox, drain_in_pool=has_keys, entries=entries)
         self._service = consumer.outbox_service = service
         feeder.start(service.dispatcher)
-        if self._installation.dedicated_queues is None:
-            service.ticker.add("trim", self._trimmer.wake, _TRIM_INTERVAL)
-        for starting in (service, self._trimmer):
-            starting.start()
+        service.start()
 
     def _create_outbox(self, service: WorkerService) -> Outbox:
         """The dispatcher has its own client, so that tasks in a thread or gevent pool cannot exhaust it."""
@@ -120,19 +109,9 @@ class DispatcherStep(bootsteps.StartStopStep):
         """Store what remains. The pool has stopped."""
         service, self._service = self._service, None
         self._feeder.closing = True
-        self._trimmer.stop()
         self._feeder.close()
         if self._guard is not None:
             self._guard.close()
         if service is not None:
             service.stop()
         self._mailbox.close()
-
-    def _trim(self) -> float:
-        """Senders of earlier releases still publish hints, which no worker of this one consumes."""
-        for name in self._feeder.queue_names():
-            if name.endswith(TICKS_SUFFIX):
-                continue
-            with suppress(Exception):  # The queue may not exist, and the worker reports a broker that is down.
-                trim_queue(self._installation.app, f"{name}.outbox", _MAX_FORMER_HINTS)
-        return IDLE

@@ -105,12 +105,8 @@ class Drainer:
 
     def is_on_duty(self) -> bool:
         """Return whether this worker drains. If drains need a pool, a subscribed task must not wait for another's."""
-        routes = self.subscriptions.routes
-        # Earlier releases order the launches of tasks by other keys, so a mixture could change their order.
-        if any(one.consumes("") for one in self.subscriptions.earlier) and any(one.ordered for one in routes.values()):
-            return False
         duties = self._pool.duties()
-        has_subscribed_tasks = bool(duties.queues and routes)
+        has_subscribed_tasks = bool(duties.queues and self.subscriptions.routes)
         return (duties.drains or (self._in_pool and has_subscribed_tasks)) and not self._pool.is_stopping()
 
     def announce(self, tenant_id: str) -> None:

@@ -115,7 +115,7 @@ def _check_consumers(store: Store, runtime: Runtime) -> None:
 
 
 def _without_listed_worker(store: Store, queues: Sequence[str]) -> Sequence[str]:
-    """Return the queues to ask the broker about. It also knows the workers of earlier releases, which do not report."""
+    """Return the queues to ask the broker about. It also knows the workers that lack the privilege to report."""
     try:
         live = [worker for worker in store.workers.all() if worker.alive]
     except AccessDeniedError:

@@ -11,7 +11,7 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
-PREVIOUS = "f94d141"
+PREVIOUS = "de950d6"
 
 
 def start(shop, new, old=0, processes=1):
@@ -21,7 +21,7 @@ def start(shop, new, old=0, processes=1):
     if old:
         path = f"{shop.folder}{os.pathsep}{extract_release(shop.folder, PREVIOUS)}"
         workers += [shop.worker(f"-nold{number}", f"-c{processes}", PYTHONPATH=path) for number in range(old)]
-    wait_until(lambda: sum(bool(one.topics) for one in shop.app.outbox.workers()) == new, 30)
+    wait_until(lambda: sum(bool(one.topics) for one in shop.app.outbox.workers()) == len(workers), 30)
     for result in occupy(shop, len(workers) * processes, 3):
         result.get(30)
     return workers

@@ -4,7 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from itertools import count
 from unittest import mock
 
@@ -20,7 +20,6 @@ from outbox_core.tasks.sending.staged_calls import relay_staged
 from tests.engine.keys.test_unique import Site
 from tests.events.test_publishing_events import log_of
 from tests.harness.faults import Death, Fault, FaultyStore, When
-from tests.harness.workers import report
 from tests.tasks.canvas.test_canvas import OPERATOR
 
 pytestmark = pytest.mark.promise("T27")
@@ -496,19 +495,6 @@ def test_a_subscription_does_not_match_an_event_that_committed_before_it(app, si
         app.outbox.publish("order", session=session)
     app.outbox.subscribe("default", "late", task)
     assert app.outbox.drain_tenant("default").rows == 0
-
-
-@pytest.mark.parametrize(("age_s", "is_staged"), [(0, False), (31, True)])
-def test_nothing_is_staged_while_a_worker_of_an_earlier_release_is_alive(
-    app, site, begin, mongo_harness, age_s, is_staged
-):
-    app.outbox.store.workers.record(report("new"))
-    mongo_harness.put_raw("workers", {"_id": "old", "seen_at": datetime.now(UTC) - timedelta(seconds=age_s)})
-    with begin() as session:
-        app.outbox.publish("order", session=session)
-        result = site.task().apply_async(("a",), session=session)
-    assert log_of(app.outbox) == ([] if is_staged else ["order"])
-    assert site.row(result)["state"] == ("blocked" if is_staged else "pending")
 
 
 @pytest.mark.parametrize("has_key", [False, True])

@@ -14,7 +14,6 @@ from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import PyMongoError
 
 from outbox_core import install
-from outbox_core.engine.store.workers import MongoWorkers
 from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxWarning, TransientError, UnclearCommitError
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
 from outbox_core.testing import OutboxTest
@@ -77,8 +76,8 @@ def client(mongo_server):
 
 @pytest.fixture
 def locking(monkeypatch):
-    """Transactions merge their calls themselves, and lock the tasks, as they do beside a worker of release 0.4.0."""
-    monkeypatch.setattr(MongoWorkers, "may_stage", lambda _: False)
+    """Transactions merge their calls themselves, and lock the tasks, as those of a sender of release 0.4.0 do."""
+    monkeypatch.setattr("outbox_core.tasks.api._staged_if_unique", lambda task: task)
 
 
 @pytest.mark.parametrize("backend", ["cache+memory://", "outbox"])
