@@ -175,7 +175,7 @@ class LocalOutbox(Outbox):
         limits = self.settings.limits
         after_commit = None if self._at_once else self._relay_events
         store = MemoryStore(limits, clock=clock, entropy=self._entropy, after_commit=after_commit)
-        meters = StoredMeters(store.metrics, clock, every_s=None)
+        meters = StoredMeters(lambda: store.metrics, clock, every_s=None)
         runtime = Runtime(
             clock=clock,
             entropy=self._entropy,

@@ -464,11 +464,11 @@ class Wiring(OutboxBase):
             callers = CallersSessions(database, clock, on_unverified=self._check_unverified_session)
             store = MongoStore(database, settings.limits, clock, entropy, callers)
             disconnect = database.client.close
-            meters = StoredMeters(store.metrics, clock)
+            meters = StoredMeters(lambda: store.metrics, clock)
             finder = WorkFinder(database, settings.limits.op_timeout)
             card_listener = CardListener(database, settings.limits.op_timeout) if settings.hints else None
         else:
-            meters = StoredMeters(postgres.metrics, clock)
+            meters = StoredMeters(lambda: postgres.metrics, clock)
         runtime = Runtime(
             clock=clock,
             entropy=entropy,

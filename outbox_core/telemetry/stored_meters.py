@@ -19,6 +19,8 @@ from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST, Alarm, Count
 from outbox_core.telemetry.task_runs import MAX_SERIES, By, Runs, Series
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from outbox_core.common.system import Clock
     from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.outcomes import Settlement
@@ -45,8 +47,11 @@ class StoredMeters(Meters):
     flush.
     """
 
-    def __init__(self, store: MetricsStore, clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
-        """Flush every `every_s` seconds, or only on request if it is None."""
+    def __init__(self, store: Callable[[], MetricsStore], clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
+        """Flush every `every_s` seconds, or only on request if it is None.
+
+        `store` is called only when there is something to write, so a process that counts nothing does not load it.
+        """
         self._store = store
         self._clock = clock
         self._every_s = every_s
@@ -137,7 +142,7 @@ class StoredMeters(Meters):
             self._alarms = {}
         try:
             if alarms:
-                self._store.raised(alarms.values())
+                self._store().raised(alarms.values())
         except OutboxError:
             with self._lock:
                 self._alarms = alarms | self._alarms
@@ -149,7 +154,7 @@ class StoredMeters(Meters):
             self._counts = defaultdict(float)
         try:
             if counts:
-                self._store.add(counts)
+                self._store().add(counts)
         except UnreachableError:
             with self._lock:
                 for key, by in counts.items():
@@ -164,7 +169,7 @@ class StoredMeters(Meters):
             self._done = self._failed = 0
             self._failures.clear()
         if done or failed:
-            self._store.add_activity(done, failed, failures)
+            self._store().add_activity(done, failed, failures)
 
     def _flush_runs(self) -> None:
         with self._lock:
@@ -175,7 +180,7 @@ class StoredMeters(Meters):
             runs[name].add(ended)
             runs[queue].add(ended)
         if runs:
-            self._store.add_runs(runs)
+            self._store().add_runs(runs)
 
     def close(self) -> None:
         """Flush and stop the thread. Later counts are buffered until the next `flush` or `close`."""

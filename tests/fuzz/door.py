@@ -46,7 +46,7 @@ class Door:
         self.outbox = Outbox(settings, hints=NoHints(), offers=harness.hints, stopping=lambda: False)
         self.outbox._resources.swap(
             ProcessResources(
-                harness.store, self.runtime, StoredMeters(harness.store.metrics, harness.clock), lambda: None
+                harness.store, self.runtime, StoredMeters(lambda: harness.store.metrics, harness.clock), lambda: None
             )
         )
         for store in (harness.acme, harness.other):

@@ -91,7 +91,7 @@ def test_only_a_waiting_effect_is_cancelled_or_made_due(harness, outbox):
 
 
 def test_activity_counts_runs_and_keeps_the_last_failures(harness, outbox):
-    meters = StoredMeters(harness.store.metrics, harness.clock, every_s=None)
+    meters = StoredMeters(lambda: harness.store.metrics, harness.clock, every_s=None)
     object.__setattr__(outbox.runtime, "meters", meters)
     object.__setattr__(outbox.runtime, "bots", harness.runtime({"bot": lambda run: 1 / (run.event.seq < 4)}).bots)
     outbox.subscribe("acme", "s", "bot")

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.promise("O04")
 
 @pytest.fixture
 def meters(harness: Harness) -> StoredMeters:
-    return StoredMeters(harness.store.metrics, harness.clock, every_s=None)
+    return StoredMeters(lambda: harness.store.metrics, harness.clock, every_s=None)
 
 
 @pytest.fixture

@@ -54,7 +54,7 @@ class Kept:
 
 
 def meters(kept: Kept, every_s: float | None = None) -> StoredMeters:
-    return StoredMeters(kept, MovableClock(), every_s=every_s)
+    return StoredMeters(lambda: kept, MovableClock(), every_s=every_s)
 
 
 def test_counts_are_flushed_once() -> None:
@@ -97,7 +97,7 @@ def test_unsent_counts_are_flushed_later(alarms: int) -> None:
 
 def test_an_alarm_that_was_not_stored_is_reported_again_and_a_stored_one_once_a_minute() -> None:
     kept, clock = Kept(), MovableClock()
-    telling = StoredMeters(kept, clock, every_s=None)
+    telling = StoredMeters(lambda: kept, clock, every_s=None)
     kept.fails_before = 1
     telling.alarm(Alarm.DEAD_EVENT, "acme", "it broke")
     telling.flush()

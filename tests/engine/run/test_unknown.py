@@ -30,7 +30,7 @@ def alarms(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 @pytest.mark.promise("E23", "O04")
 def test_the_alarm_metric_stays_raised_while_unknown_effects_are_postponed(harness: Harness) -> None:
-    store, meters = harness.acme, StoredMeters(harness.store.metrics, harness.clock, every_s=None)
+    store, meters = harness.acme, StoredMeters(lambda: harness.store.metrics, harness.clock, every_s=None)
     older = replace(harness.runtime({}), meters=meters)
     add_subscription(store, subscription(bot_id="y"))
     append(store, older, "a")

@@ -43,7 +43,7 @@ class SimulatedOutbox(Outbox):
         clock = simulation.scheduler
         limits = simulation.limits
         store = MemoryStore(limits, clock=clock, entropy=simulation.entropy, storage=simulation.storage)
-        meters = StoredMeters(store.metrics, clock, every_s=None)
+        meters = StoredMeters(lambda: store.metrics, clock, every_s=None)
         runtime = new_runtime(
             clock=clock,
             entropy=simulation.entropy,
