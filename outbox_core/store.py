@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.store.protocols import EffectWriter
     from outbox_core.events.data import EventData
     from outbox_core.events.following.store import EventFeed
     from outbox_core.events.model import Event, LogEntry, Undecodable
@@ -157,6 +158,16 @@ class Store(EngineStore, Protocol):
     @property
     def parameters(self) -> KnownParameters:
         """The parameters of tasks, which `search`, `effects.get` and `effects.stored` add to the calls they read."""
+
+    @property
+    def transactions(self) -> Transactions:
+        """The object that begins and adopts transactions, which all tenants share."""
+
+    def writer(self, tenant_ids: Sequence[str]) -> EffectWriter:
+        """Return what stores these tenants' calls. Raises InvalidInputError for an invalid id. No I/O.
+
+        Unlike `tenant` and `group`, it loads no feature's store, which a process that only sends tasks does not need.
+        """
 
     def tenant(self, tenant_id: str) -> TenantStore:
         """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""

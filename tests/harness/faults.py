@@ -178,6 +178,13 @@ class FaultyStore:
     def parameters(self):
         return self._store.parameters
 
+    @property
+    def transactions(self):
+        return self._proxy("transactions", Transactions, self._store.transactions)
+
+    def writer(self, tenant_ids):
+        return self._proxy("effects", EffectWriter, self._store.writer(tenant_ids))
+
     def tenant(self, tenant_id: str) -> TenantStore:
         store = self._store.tenant(tenant_id)
         proxies = {name: self._proxy(name, protocol, getattr(store, name)) for name, protocol in PORTS.items()}

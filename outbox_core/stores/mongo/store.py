@@ -1,42 +1,24 @@
-"""The MongoDB store. All tenants share one database."""
+"""The MongoDB store. All tenants share one database.
+
+The parts that store a task's call are built at once. Each other part is imported and built on first use, without I/O,
+so that a process which only sends tasks does not load it. A worker calls `import_all_parts` when it starts.
+"""
+# ruff: noqa: PLC0415 - see above
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import cache, cached_property, lru_cache
+from importlib import import_module
+from pkgutil import walk_packages
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.engine.store.workers import MongoWorkers
 from outbox_core.errors import InvariantError
-from outbox_core.store import TenantStore
-from outbox_core.stores.mongo.audit import MongoAuditLog
-from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
-from outbox_core.stores.mongo.declarations import MongoDeclarations
-from outbox_core.stores.mongo.effects.administered import MongoAdministeredEffects
-from outbox_core.stores.mongo.event_data import MongoEventData
-from outbox_core.stores.mongo.event_feed import MongoEventFeed
-from outbox_core.stores.mongo.event_search import MongoEventSearch
-from outbox_core.stores.mongo.events import MongoDrainProgress, MongoEventLog
-from outbox_core.stores.mongo.future_times import MongoFutureTimes
-from outbox_core.stores.mongo.group import MongoGroup
-from outbox_core.stores.mongo.lifecycle.consumers import MongoConsumers
-from outbox_core.stores.mongo.lifecycle.stream import MongoLifecycleStream
-from outbox_core.stores.mongo.maintenance import MongoMaintenance
-from outbox_core.stores.mongo.metrics import MongoMetricsStore
-from outbox_core.stores.mongo.pause_changes import MongoPauses
 from outbox_core.stores.mongo.relay_session import TransactionsWithRelays
-from outbox_core.stores.mongo.results import MongoResults
-from outbox_core.stores.mongo.schedules import MongoSchedules
-from outbox_core.stores.mongo.search import MongoSearch
 from outbox_core.stores.mongo.sessions import CallersSessions
-from outbox_core.stores.mongo.staged_events import MongoStagedEvents
-from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, SubscriptionHistory
-from outbox_core.stores.mongo.task_data.store import MongoTenantTasks
-from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
-from outbox_core.stores.mongo.tenant_data import MongoTenantData
-from outbox_core.stores.mongo.workflows import MongoWorkflows
-from outbox_core.stores.mongo.write_probe import MongoWriteProbe
 from outbox_core.tasks.parameters import KnownParameters
 
 if TYPE_CHECKING:
@@ -46,7 +28,22 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.store import Store
+    from outbox_core.store import Store, TenantStore
+    from outbox_core.stores.mongo.declarations import MongoDeclarations
+    from outbox_core.stores.mongo.event_feed import MongoEventFeed
+    from outbox_core.stores.mongo.event_search import MongoEventSearch
+    from outbox_core.stores.mongo.future_times import MongoFutureTimes
+    from outbox_core.stores.mongo.group import MongoGroup
+    from outbox_core.stores.mongo.maintenance import MongoMaintenance
+    from outbox_core.stores.mongo.metrics import MongoMetricsStore
+    from outbox_core.stores.mongo.pause_changes import MongoPauses
+    from outbox_core.stores.mongo.results import MongoResults
+    from outbox_core.stores.mongo.schedules import MongoSchedules
+    from outbox_core.stores.mongo.search import MongoSearch
+    from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, SubscriptionHistory
+    from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
+    from outbox_core.stores.mongo.workflows import MongoWorkflows
+    from outbox_core.stores.mongo.write_probe import MongoWriteProbe
 
 _CACHED_HANDLES = 1_024
 """Each handle builds about twenty driver objects."""
@@ -67,31 +64,37 @@ class MongoStore:
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
-        self._transactions = TransactionsWithRelays(database, limits, callers or CallersSessions(database, clock))
-        self._history = SubscriptionHistory(database, clock)
+        self.transactions = TransactionsWithRelays(database, limits, callers or CallersSessions(database, clock))
         self.workers = MongoWorkers(database, clock)
         self.parameters = KnownParameters(self.workers, clock)
-        self.search = MongoSearch(database, self.parameters)
-        self.events = MongoEventSearch(database)
-        self.results = MongoResults(database)
-        self.event_feed = MongoEventFeed(database)
-        self.workflows = MongoWorkflows(database)
         self.limiters = MongoLimiters(database)
-        self.schedules = MongoSchedules(database)
-        self.task_schedules = MongoTaskSchedules(database)
-        self.declarations = MongoDeclarations(database)
-        self.maintenance = MongoMaintenance(database, limits)
-        self.future_times = MongoFutureTimes(database)
-        self.write_probe = MongoWriteProbe(database, limits, clock)
-        self.metrics = MongoMetricsStore(database)
-        self.pauses = MongoPauses(database, limits, clock, entropy, self._transactions)
-        self.all_tenants = MongoSubscriptions(database, ALL_TENANTS, self._history, self.pauses)
         self._handle = lru_cache(maxsize=_CACHED_HANDLES)(self._new_handle)
+        self._writer = lru_cache(maxsize=_CACHED_HANDLES)(self._new_writer)
+
+    def writer(self, tenant_ids: Sequence[str]) -> MongoEffectStore:
+        valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
+        return self._writer(*valid) if len(valid) == 1 else self._new_writer(*valid)
+
+    def _new_writer(self, tenant_id: str, *others: str) -> MongoEffectStore:
+        return MongoEffectStore(self.database, tenant_id, self._limits, self._clock, self._entropy, others)
 
     def tenant(self, tenant_id: str) -> TenantStore:
         return self._handle(require_id(tenant_id, "tenant"))
 
     def _new_handle(self, tenant_id: str) -> TenantStore:
+        from outbox_core.store import TenantStore
+        from outbox_core.stores.mongo.audit import MongoAuditLog
+        from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
+        from outbox_core.stores.mongo.effects.administered import MongoAdministeredEffects
+        from outbox_core.stores.mongo.event_data import MongoEventData
+        from outbox_core.stores.mongo.events import MongoDrainProgress, MongoEventLog
+        from outbox_core.stores.mongo.lifecycle.consumers import MongoConsumers
+        from outbox_core.stores.mongo.lifecycle.stream import MongoLifecycleStream
+        from outbox_core.stores.mongo.staged_events import MongoStagedEvents
+        from outbox_core.stores.mongo.subscriptions import MongoSubscriptions
+        from outbox_core.stores.mongo.task_data.store import MongoTenantTasks
+        from outbox_core.stores.mongo.tenant_data import MongoTenantData
+
         database = self.database
         return TenantStore(
             tenant_id=tenant_id,
@@ -105,17 +108,121 @@ class MongoStore:
             boards=MongoBoards(database, tenant_id),
             cards=MongoCards(database, tenant_id),
             stream=MongoLifecycleStream(database, tenant_id),
-            consumers=MongoConsumers(database, tenant_id, self._limits, self._clock, self._entropy, self._transactions),
+            consumers=MongoConsumers(database, tenant_id, self._limits, self._clock, self._entropy, self.transactions),
             audit=MongoAuditLog(database, tenant_id),
             event_data=MongoEventData(database, tenant_id),
             task_data=MongoTenantTasks(database, tenant_id),
             tenant_data=MongoTenantData(database, tenant_id),
-            transactions=self._transactions,
+            transactions=self.transactions,
         )
 
     def group(self, tenant_ids: Sequence[str]) -> MongoGroup:
+        from outbox_core.stores.mongo.group import MongoGroup
+
         valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
         return MongoGroup(self.database, valid, self._limits, self._clock, self._entropy, self.pauses)
+
+    @cached_property
+    def _history(self) -> SubscriptionHistory:
+        from outbox_core.stores.mongo.subscriptions import SubscriptionHistory
+
+        return SubscriptionHistory(self.database, self._clock)
+
+    @cached_property
+    def search(self) -> MongoSearch:
+        from outbox_core.stores.mongo.search import MongoSearch
+
+        return MongoSearch(self.database, self.parameters)
+
+    @cached_property
+    def events(self) -> MongoEventSearch:
+        from outbox_core.stores.mongo.event_search import MongoEventSearch
+
+        return MongoEventSearch(self.database)
+
+    @cached_property
+    def results(self) -> MongoResults:
+        from outbox_core.stores.mongo.results import MongoResults
+
+        return MongoResults(self.database)
+
+    @cached_property
+    def event_feed(self) -> MongoEventFeed:
+        from outbox_core.stores.mongo.event_feed import MongoEventFeed
+
+        return MongoEventFeed(self.database)
+
+    @cached_property
+    def workflows(self) -> MongoWorkflows:
+        from outbox_core.stores.mongo.workflows import MongoWorkflows
+
+        return MongoWorkflows(self.database)
+
+    @cached_property
+    def schedules(self) -> MongoSchedules:
+        from outbox_core.stores.mongo.schedules import MongoSchedules
+
+        return MongoSchedules(self.database)
+
+    @cached_property
+    def task_schedules(self) -> MongoTaskSchedules:
+        from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
+
+        return MongoTaskSchedules(self.database)
+
+    @cached_property
+    def declarations(self) -> MongoDeclarations:
+        from outbox_core.stores.mongo.declarations import MongoDeclarations
+
+        return MongoDeclarations(self.database)
+
+    @cached_property
+    def maintenance(self) -> MongoMaintenance:
+        from outbox_core.stores.mongo.maintenance import MongoMaintenance
+
+        return MongoMaintenance(self.database, self._limits)
+
+    @cached_property
+    def future_times(self) -> MongoFutureTimes:
+        from outbox_core.stores.mongo.future_times import MongoFutureTimes
+
+        return MongoFutureTimes(self.database)
+
+    @cached_property
+    def write_probe(self) -> MongoWriteProbe:
+        from outbox_core.stores.mongo.write_probe import MongoWriteProbe
+
+        return MongoWriteProbe(self.database, self._limits, self._clock)
+
+    @cached_property
+    def metrics(self) -> MongoMetricsStore:
+        from outbox_core.stores.mongo.metrics import MongoMetricsStore
+
+        return MongoMetricsStore(self.database)
+
+    @cached_property
+    def pauses(self) -> MongoPauses:
+        from outbox_core.stores.mongo.pause_changes import MongoPauses
+
+        return MongoPauses(self.database, self._limits, self._clock, self._entropy, self.transactions)
+
+    @cached_property
+    def all_tenants(self) -> MongoSubscriptions:
+        from outbox_core.stores.mongo.subscriptions import MongoSubscriptions
+
+        return MongoSubscriptions(self.database, ALL_TENANTS, self._history, self.pauses)
+
+
+@cache
+def import_all_parts() -> None:
+    """Import every module of the MongoDB store.
+
+    A later import could be interrupted by a time limit, or load the code of a newer release. Forked processes inherit
+    the cache, so they do not list the folder again.
+    """
+    package = import_module(__package__)
+    for module in walk_packages(package.__path__, f"{package.__name__}."):
+        import_module(module.name)
 
 
 def driver_database(store: Store) -> Database[dict[str, Any]]:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Enqueued, NewTask
     from outbox_core.engine.store.protocols import EffectWriter
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import Store
 
 
 def enqueue_tasks(
@@ -43,13 +43,11 @@ def enqueue_tasks(
 
     Returns the ids that were stored already, or None if a lost response hides that. Raises as an append does.
     """
-    tenant_ids = list(dict.fromkeys(task.tenant_id for task in tasks))
-    tenant = store.tenant(tenant_ids[0])
-    effects = tenant.effects if len(tenant_ids) == 1 else store.group(tenant_ids).effects
+    effects = store.writer(list(dict.fromkeys(task.tenant_id for task in tasks)))
     if within is None:
         if any(task.unique for task in tasks):
             return _enqueue_unique(store, effects, runtime, tasks)
-        return _enqueue_with_retries(tenant, effects, runtime, tasks)
+        return _enqueue_with_retries(store, effects, runtime, tasks)
     if isinstance(within, OutboxTransaction):
         stored = effects.enqueue(tasks, within.transaction, in_application=True, marks=not _is_step_call())
         within.on_commit(partial(hint_tasks, runtime.hints, tasks, stored.at))
@@ -57,7 +55,7 @@ def enqueue_tasks(
         note_batch_write()
         on_commit = within.on_commit
     else:
-        with tenant.transactions.adopt(within) as transaction:
+        with store.transactions.adopt(within) as transaction:
             stored = effects.enqueue(tasks, transaction, in_application=True)
         hint_when(runtime.hints, transaction.has_ended, partial(hint_tasks, runtime.hints, tasks, stored.at))
         note_uncommitted(tasks, lambda: not transaction.has_ended(), stored.expected)
@@ -125,7 +123,7 @@ def _enqueue_unique(
 
 
 def _enqueue_with_retries(
-    tenant: TenantStore, effects: EffectWriter, runtime: Runtime, tasks: Sequence[NewTask]
+    store: Store, effects: EffectWriter, runtime: Runtime, tasks: Sequence[NewTask]
 ) -> frozenset[str] | None:
     tries = 0
     whole = any(isinstance(task.chord_write, ChordStarted) for task in tasks)
@@ -137,7 +135,7 @@ def _enqueue_with_retries(
         tries += 1
         if not whole:
             return effects.enqueue(tasks)
-        with tenant.transactions.begin() as transaction:  # A chord that lacked a member would never end.
+        with store.transactions.begin() as transaction:  # A chord that lacked a member would never end.
             stored = effects.enqueue(tasks, transaction)
             transaction.commit()
         return stored

@@ -314,8 +314,10 @@ class Installation:
         observers.check(self.settings.limits)
 
     def _start(self) -> None:
+        from outbox_core.stores.mongo.store import import_all_parts
         from outbox_core.worker.celery.pool_process import outboxes
 
+        import_all_parts()
         _enable_loggers()
         self.in_worker = True
         self.tasks.has_other_workers = True

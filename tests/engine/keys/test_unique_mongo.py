@@ -105,7 +105,7 @@ def test_senders_on_one_debounced_key_need_no_transaction(app, monkeypatch):
 def test_a_sender_that_loses_the_race_for_the_first_task_needs_no_further_transaction(app, monkeypatch):
     flows = Flows(app)
     reindex = flows._task("reindex", flows._value, debounce=60, unique_key="all")
-    effects = type(app.outbox.tenant("default").effects)
+    effects = type(app.outbox.store.writer(["default"]))
     enqueue = effects.enqueue
     first = []
 
