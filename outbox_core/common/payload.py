@@ -11,7 +11,7 @@ from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from itertools import repeat
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from outbox_core.common.ids import as_id, is_text
 from outbox_core.common.limits import MAX_JSON_DEPTH
@@ -145,6 +145,11 @@ def _refuse(_value: object, problem: str) -> str:
 def _describe(value: object, _problem: str) -> str:
     require_finished(value, "the bot")
     return redact(ascii(value)).replace("\0", "")[:_REPR_CHARS]
+
+
+def is_number(value: object) -> TypeGuard[float]:
+    """Return whether a stored value is a finite number."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
 
 
 def stored_text(document: Mapping[str, Any], name: str) -> str:

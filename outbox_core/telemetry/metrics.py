@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
-from math import isfinite
-from typing import TYPE_CHECKING, Protocol, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
+from outbox_core.common.payload import is_number
 from outbox_core.telemetry.meters import Failure, Raised
 from outbox_core.telemetry.task_runs import TaskMetrics
 
@@ -148,11 +148,6 @@ def with_consumers(effects: Overview, consumers: Overview) -> Overview:
         conditions=[*effects.conditions, *consumers.conditions],
         unknown=effects.unknown | consumers.unknown,
     )
-
-
-def is_number(value: object) -> TypeGuard[float]:
-    """Return whether a stored value is a finite number."""
-    return isinstance(value, int | float) and not isinstance(value, bool) and isfinite(value)
 
 
 def sequence_or_zero(value: object) -> int:

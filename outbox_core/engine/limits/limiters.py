@@ -21,10 +21,10 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
+from outbox_core.common.payload import is_number
 from outbox_core.engine.limits.quotas import capacity_of
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import State
-from outbox_core.telemetry.metrics import is_number
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence

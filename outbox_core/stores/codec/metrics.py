@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.admin.dead_letters import LetterKind
 from outbox_core.common.ids import join_key
+from outbox_core.common.payload import is_number
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.lifecycle.consumers import lag, resume_after
 from outbox_core.telemetry.meters import REST, Failure
-from outbox_core.telemetry.metrics import ActiveAlarm, Activity, first_of, is_number, longest_of, sequence_or_zero
+from outbox_core.telemetry.metrics import ActiveAlarm, Activity, first_of, longest_of, sequence_or_zero
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

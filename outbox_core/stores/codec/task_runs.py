@@ -11,7 +11,8 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote, unquote
 
-from outbox_core.telemetry.metrics import ACTIVITY_TTL, is_number, sequence_or_zero
+from outbox_core.common.payload import is_number
+from outbox_core.telemetry.metrics import ACTIVITY_TTL, sequence_or_zero
 from outbox_core.telemetry.task_runs import BOUNDS, OF_BOTS, By, Histogram, RecentRuns, Runs, Series
 
 if TYPE_CHECKING:
