@@ -14,7 +14,6 @@ from outbox_core.engine.limits.quotas import require_rate_for_burst
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.operations.limits.reading import KnownLimits, tenants_of
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.engine.limits.quotas import Quota
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.operations.limits.reading import LimitStatus
+    from outbox_core.operations.limits.reading import KnownLimits, LimitStatus
 
     Operated = tuple[Override | None, Hold | None]
 
@@ -40,13 +39,13 @@ class LimitMethods(Wiring):
 
     def limits(self, tenant: Id | None = None) -> Sequence[LimitStatus]:
         """Return each limit, with its use and its waiting calls."""
-        known = KnownLimits(self.store, self.runtime)
+        known = self._known_limits()
         tenant_id = _tenant_id(tenant)
         return known.describe(known.all(tenant_id), tenant_id)
 
     def limit(self, name: str, tenant: Id | None = None) -> LimitStatus:
         """Return one limit."""
-        known = KnownLimits(self.store, self.runtime)
+        known = self._known_limits()
         tenant_id = _tenant_id(tenant)
         return known.describe([known.find(name, tenant_id)], tenant_id)[0]
 
@@ -59,7 +58,7 @@ class LimitMethods(Wiring):
             raise InvalidInputError(f"give one or more of {', '.join(OVERRIDABLE)}")
         request = operator_request(by, why, self.runtime.entropy.token())
         tenant_id = _tenant_id(tenant)
-        known = KnownLimits(self.store, self.runtime)
+        known = self._known_limits()
         quota = known.find(name, tenant_id)
         wanted = known.controls.applied(quota, tenant_id).changed(values)
         if values.get("burst"):
@@ -82,7 +81,7 @@ class LimitMethods(Wiring):
             raise InvalidInputError("duration: must be above 0; to end a hold, release the limit")
         request = operator_request(by, why, self.runtime.entropy.token())
         tenant_id = _tenant_id(tenant)
-        known = KnownLimits(self.store, self.runtime)
+        known = self._known_limits()
         quota = known.find(name, tenant_id)
         if not known.controls.restricts(quota):
             raise InvalidInputError(f"{quota.name} has no limit to hold; use `outbox tasks pause`")
@@ -101,10 +100,17 @@ class LimitMethods(Wiring):
         """Release a limit, and remove its override. Tenants keep their own overrides. False if nothing changed."""
         return self._restore(name, tenant, operator_request(by, why, self.runtime.entropy.token()), reset=True)
 
+    def _known_limits(self) -> KnownLimits:
+        from outbox_core.operations.limits.reading import KnownLimits
+
+        return KnownLimits(self.store, self.runtime)
+
     def _restore(self, name: str, tenant: Id | None, request: OperatorRequest, *, reset: bool) -> bool:
         """Holds end after the audit, because a transaction must not lock the limiters. A repeated call ends them."""
+        from outbox_core.operations.limits.reading import tenants_of
+
         tenant_id = _tenant_id(tenant)
-        known = KnownLimits(self.store, self.runtime)
+        known = self._known_limits()
         quota = (known.unused_override(name, tenant_id) if reset else None) or known.find(name, tenant_id)
         holds = known.controls.holds
         tenant_ids = [tenant_id] if tenant_id else ["", *tenants_of(quota, holds)]

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import task_bot_id
 from outbox_core.tasks.registry import handlers_of
-from outbox_core.tasks.running.handler import Handler
 from outbox_core.tasks.running.worker_state import WorkerState
 from outbox_core.tasks.sending.routing import default_queue_of
 from outbox_core.tasks.sending.selection import can_run_stored, patterns_of, stored_names
@@ -17,6 +16,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.workers import Service
     from outbox_core.tasks.periodic.stored import Definition
+    from outbox_core.tasks.running.handler import Handler
 
 
 class AppTasks(WorkerState):
@@ -31,6 +31,8 @@ class AppTasks(WorkerState):
     def get(self, bot_id: str, /) -> Handler | None:
         """Return the handler of the task with this bot id, or None. `durable=` decides only what is stored."""
         if bot_id not in self._handlers:
+            from outbox_core.tasks.running.handler import Handler  # noqa: PLC0415 - a sender runs no task
+
             for name, task in list(self.app.tasks.items()):
                 if task_bot_id(name) == bot_id and can_run_stored(task):
                     self._handlers[bot_id] = Handler(task, self)

@@ -62,6 +62,7 @@ _WORKER_MODULES = (
     "tasks.running.revoking",
     "lifecycle.poll",
     "lifecycle.ticks",
+    "operations.limits.reading",
 )
 """Imported before a worker starts threads. A process forked during an import in another thread could hang."""
 
