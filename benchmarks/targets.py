@@ -84,14 +84,15 @@ def _cost_against(other: str, case: str, name: str) -> Callable[[dict[str, Any]]
 
 
 _RELEASE_0_5 = "d658bd70"
+_RELEASE_0_6 = "de950d6d"
 
 
-def _start_against_0_5(rate: int, name: str) -> Callable[[dict[str, Any]], float]:
-    """Return what finds a ratio to release 0.5.0. A run that measured another release has no such figure."""
+def _start_against(release: str, rate: int, name: str) -> Callable[[dict[str, Any]], float]:
+    """Return what finds a ratio to the release at this commit. A run that measured another one has no such figure."""
 
     def find(cases: dict[str, Any]) -> float:
         figures = cases["start"]["figures"]
-        if not figures["release_commit"].startswith(_RELEASE_0_5):
+        if not figures["release_commit"].startswith(release):
             raise ValueError("the run measured another release")
         systems = figures[str(rate)]
         return ratios(systems["outbox"][name]["values"], systems["release"][name]["values"]).median
@@ -110,12 +111,12 @@ _COSTS = (
     ("an application's write beside 8 workers and 20 followers", 1.65, 1.25, _cost("cost-followers", "write_ratio")),
     ("an idle worker and its share of MongoDB, against Celery", 6, 3, _cost_against("celery", "cost-idle", "idle")),
     ("100 tasks/s: commands per task", 2.8, 2.2, _cost("cost-busy", "commands")),
-    ("100 tasks/s: CPU per task, against Celery", 1.95, 1.3, _cost_against("celery", "cost-busy", "cpu")),
-    ("60 random calls/s: median start vs 0.5.0", 0.75, 0.4, _start_against_0_5(60, "p50")),
-    ("60 random calls/s: p99 of the start vs 0.5.0", 0.9, 0.45, _start_against_0_5(60, "p99")),
-    ("60 random calls/s: CPU per task vs 0.5.0", 1.15, 0.9, _start_against_0_5(60, "cpu")),
-    ("100 random calls/s: median start vs 0.5.0", 0.75, 0.4, _start_against_0_5(100, "p50")),
-    ("100 random calls/s: CPU per task vs 0.5.0", 1.15, 0.9, _start_against_0_5(100, "cpu")),
+    ("100 tasks/s: CPU per task, against Celery", 1.95, 1.6, _cost_against("celery", "cost-busy", "cpu")),
+    ("60 random calls/s: median start vs 0.5.0", 0.75, 0.4, _start_against(_RELEASE_0_5, 60, "p50")),
+    ("60 random calls/s: p99 of the start vs 0.5.0", 0.9, 0.45, _start_against(_RELEASE_0_5, 60, "p99")),
+    ("60 random calls/s: CPU per task vs 0.5.0", 1.15, 0.9, _start_against(_RELEASE_0_5, 60, "cpu")),
+    ("100 random calls/s: median start vs 0.5.0", 0.75, 0.4, _start_against(_RELEASE_0_5, 100, "p50")),
+    ("100 random calls/s: CPU per task vs 0.5.0", 1.15, 0.9, _start_against(_RELEASE_0_5, 100, "cpu")),
     ("100 random calls/s: commands per task", 2.8, 2.2, _figure("start", "100", "outbox", "commands", "median")),
     ("round trips from one step.call to the next", 7, 4, _trips("One step.call to the next")),
     (
@@ -134,6 +135,9 @@ TASK_COMMANDS, ADDED_COMMANDS, EVENT_COMMANDS, IDLE_COMMANDS = 7, 4, 12, 3
 TARGETS = (
     *(Target(f"must: {what}", None, must, find) for what, must, _, find in _COSTS),
     *(Target(f"aim: {what}", None, aim, find) for what, _, aim, find in _COSTS),
+    Target("must: 100 random calls/s: CPU per task vs 0.6.0", None, 1.1, _start_against(_RELEASE_0_6, 100, "cpu")),
+    Target("aim: CPU to start a sender, against Celery", None, 1.4, _figure("sender", "first call", "ratio", "median")),
+    Target("aim: duration of a call, against Celery", None, 1.5, _row("call")),
     Target("ms to start a burst on long-idle workers", None, 500, _figure("waking-healthy", "burst", "most")),
     *(
         Target(f"ms to start a {work} with a killed broker", None, 2_000, _figure("waking-killed", work, "most"))

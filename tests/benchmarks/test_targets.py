@@ -3,6 +3,7 @@
 import pytest
 
 from benchmarks.figures import Spread
+from benchmarks.release import LAST_RELEASE
 from benchmarks.targets import judged
 
 
@@ -23,6 +24,13 @@ def verdict(what, case, figures):
 def test_a_start_target_is_judged_only_against_its_own_release(release, expected):
     systems = {"outbox": {"p50": Spread.of([10]).document()}, "release": {"p50": Spread.of([20]).document()}}
     assert verdict("must: 60 random calls/s: median start vs 0.5.0", "start", {**release, "60": systems}) == expected
+
+
+@pytest.mark.parametrize(("cpu", "is_met"), [(10.5, True), (12, False)])
+def test_the_cpu_per_task_is_judged_against_the_release_that_a_run_measures_by_default(cpu, is_met):
+    systems = {"outbox": {"cpu": Spread.of([cpu]).document()}, "release": {"cpu": Spread.of([10]).document()}}
+    figures = {"release_commit": LAST_RELEASE, "100": systems}
+    assert verdict("must: 100 random calls/s: CPU per task vs 0.6.0", "start", figures) == (cpu / 10, is_met)
 
 
 @pytest.mark.parametrize(("measured", "expected"), [(2.3, (2, True)), (2.9, (3, False))])
