@@ -49,7 +49,7 @@ def routed(task: Any, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[
         options = router.route(options, route_name, args, kwargs, None if task.outbox_remote else task)
     queue = options.get("queue")
     if queue is None or queue.name == default:
-        queue = _bound_queue(task.app, options)
+        queue = _bound_queue(task.app, options, default)
     if isinstance(queue, Broadcast):
         raise SeveralQueuesError(f"queue {queue.name!r:.80} is a broadcast queue; use another")
     if not is_queue_name(queue.name):
@@ -106,13 +106,13 @@ def delivered_queue(app: Any, delivery_info: Mapping[str, Any]) -> str | None:
     return str(queues[0].name)
 
 
-def _bound_queue(app: Any, options: Mapping[str, Any]) -> Any:
+def _bound_queue(app: Any, options: Mapping[str, Any], default_name: str) -> Any:
     """Return the queue of a call that names none. As in Celery, a direct exchange needs both options to reroute it."""
     exchange = options.get("exchange")
     exchange = getattr(exchange, "name", exchange)
     key = options.get("routing_key")
     if not (exchange and key):
-        default = app.amqp.router.expand_destination(app.conf.task_default_queue)["queue"]
+        default = app.amqp.router.expand_destination(default_name)["queue"]
         if not (exchange or key) or (options.get("exchange_type") or default.exchange.type) == "direct":
             return default
         exchange = exchange or default.exchange.name
