@@ -22,6 +22,7 @@ from outbox_core.common.library_errors import explaining_missing_names
 from outbox_core.engine.model.hints import NoHints
 from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
+from outbox_core.kinds import all_kinds
 from outbox_core.outbox import Outbox
 from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
 from outbox_core.tasks.ids import ordered_id
@@ -319,6 +320,7 @@ class Installation:
         from outbox_core.worker.celery.pool_process import outboxes
 
         import_all_parts()
+        all_kinds()  # It imports their code.
         _enable_loggers()
         self.in_worker = True
         self.tasks.has_other_workers = True
