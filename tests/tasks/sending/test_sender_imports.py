@@ -1,7 +1,12 @@
-"""A process that only defines and sends tasks loads little."""
+"""A process that only defines and sends tasks loads little. A worker loads the rest when it starts."""
 
+import os
 import subprocess
 import sys
+
+import pytest
+
+from tests.acceptance.stack import ROOT
 
 SENDER = """
 import sys
@@ -12,11 +17,37 @@ install(app)
 @app.task(base=DurableTask)
 def nothing(): pass
 app.finalize()
-print(*sys.modules)
+"""
+IN_TRANSACTION = """
+import os, pymongo
+with pymongo.MongoClient(os.environ["OUTBOX_MONGO_URL"]) as client, client.start_session() as session:
+    session.with_transaction(lambda _: nothing.apply_async(session=session))
+"""
+FROM_THREADS = """
+import threading
+from concurrent.futures import ThreadPoolExecutor
+calls = [
+    nothing.delay,
+    lambda: nothing.apply_async(unique_key=threading.current_thread().name),
+    lambda: app.outbox.publish("placed", {}),
+    lambda: app.outbox.store.results.tasks(["unknown"]),
+    lambda: app.outbox.store.group(["acme", "globex"]).pauses(),
+    app.outbox.activity,
+] * 3
+barrier = threading.Barrier(len(calls))
+def with_the_others(call):
+    barrier.wait()
+    call()
+with ThreadPoolExecutor(len(calls)) as pool:
+    list(pool.map(with_the_others, calls))
+"""
+LIST_MODULES = """
+import sys
+@app.task(name="modules")
+def modules():
+    return list(sys.modules)
 """
 UNUSED = (
-    "pymongo",
-    "bson",
     "cronsim",
     "cloudevents",
     "httpx",
@@ -25,22 +56,78 @@ UNUSED = (
     "flower",
     "celery.app.control",
     "celery.worker.components",
+    "outbox_core.admin.dead_letters",
+    "outbox_core.boards.model",
     "outbox_core.cli",
     "outbox_core.common.libraries",
     "outbox_core.common.private_names",
+    "outbox_core.engine.dispatch",
+    "outbox_core.events.drain",
+    "outbox_core.events.subscriptions",
+    "outbox_core.lifecycle.consumers",
+    "outbox_core.operations.explain",
+    "outbox_core.operations.limits.reading",
+    "outbox_core.sources",
+    "outbox_core.stores.codec.events",
+    "outbox_core.stores.mongo.effects",
+    "outbox_core.stores.mongo.schema",
+    "outbox_core.stores.postgres",
+    "outbox_core.tasks.running.attempt",
+    "outbox_core.tasks.running.handler",
+    "outbox_core.telemetry.metrics",
     "outbox_core.worker.celery.runs",
+)
+UNUSED_UNTIL_A_CALL = (
+    "pymongo",
+    "bson",
     "outbox_core.engine.model.workers",
     "outbox_core.stores",
-    "outbox_core.sources",
     "outbox_core.telemetry.task_runs",
-    "outbox_core.events.drain",
-    "outbox_core.engine.dispatch.dispatcher",
-    "outbox_core.operations.explain",
 )
 
 
+def modules_after(code, **variables):
+    """Run a sender in a new process, and return the modules that it has loaded."""
+    program = f"{SENDER}{code}\nprint(*sys.modules)"
+    environment = os.environ | variables
+    return subprocess.check_output([sys.executable, "-c", program], env=environment, text=True).split()
+
+
+@pytest.fixture
+def variables(mongo_server, mongo_harness):
+    return {"OUTBOX_MONGO_URL": mongo_server.url, "OUTBOX_MONGO_DB": mongo_harness.database.name}
+
+
 def test_creating_an_app_loads_no_store_worker_or_operator_tool():
-    done = subprocess.run([sys.executable, "-c", SENDER], capture_output=True, text=True, check=True)
-    loaded = done.stdout.split()
+    loaded = modules_after("")
     assert "outbox_core.tasks.task" in loaded
+    assert [name for name in loaded if name.startswith(UNUSED + UNUSED_UNTIL_A_CALL)] == []
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("call", ["nothing.delay()", IN_TRANSACTION], ids=["at once", "in a transaction"])
+def test_sending_a_task_loads_no_store_of_a_feature_and_nothing_that_runs_tasks(variables, mongo_harness, call):
+    loaded = modules_after(call, **variables)
+    assert mongo_harness.database["trigger_effects"].count_documents({}) == 1
     assert [name for name in loaded if name.startswith(UNUSED)] == []
+
+
+def test_many_threads_can_be_the_first_to_use_the_stores(variables, mongo_harness):
+    modules_after(FROM_THREADS, **variables)
+    assert mongo_harness.database["trigger_effects"].count_documents({}) == 6
+
+
+@pytest.mark.parametrize("is_spawned", [False, True], ids=["forked", "spawned"])
+def test_a_pool_process_has_loaded_the_whole_store_and_the_code_that_runs_work(deploy, is_spawned):
+    shop = deploy()
+    shop.fresh = True
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write(LIST_MODULES)
+    if is_spawned:
+        shop.spawn_pool_processes()
+    shop.worker()
+    loaded = shop.app.send_task("modules").get(60)
+    files = (path.relative_to(ROOT) for path in (ROOT / "outbox_core/stores/mongo").rglob("[a-z]*.py"))
+    expected = {".".join(path.with_suffix("").parts) for path in files}
+    expected |= {"outbox_core.tasks.running.handler", "outbox_core.tasks.running.kind", "outbox_core.events.kind"}
+    assert expected - set(loaded) == set()
