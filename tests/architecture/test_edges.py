@@ -203,6 +203,8 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "future_times",  # Times alone, and the schedules that `task_schedules` also reads.
         "write_probe",  # It reads and changes no data.
         "parameters",
+        "transactions",  # Every tenant's handle has the same object.
+        "writer",  # Only the tenants that are named.
         "tenant",
         "group",
     }

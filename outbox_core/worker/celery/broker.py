@@ -7,7 +7,6 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
-from outbox_core.common.libraries import release_numbers
 from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -63,6 +62,8 @@ def client_conflict(app: Any) -> tuple[str, str] | None:
 
     Package metadata cannot exclude only this pair, and kombu's extra would also exclude pairs that work.
     """
+    from outbox_core.common.libraries import release_numbers  # noqa: PLC0415 - a sender does not load it
+
     try:
         kombu = version("kombu")
         redis = version("redis")

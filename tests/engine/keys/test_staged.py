@@ -152,7 +152,7 @@ def test_a_plain_call_is_one_insert(site, committed, commands):
 def test_a_transaction_that_can_see_anothers_writes_has_the_later_position(app, site, begin, committed, monkeypatch):
     """Another transaction commits just after this one's position is allocated, before its insert."""
     task = site.task(unique_key=None, ordering_key=one_key)
-    effects = type(site.effects)
+    effects = type(app.outbox.store.writer(["default"]))
     insert = effects._insert_tasks
 
     def overtaken(*args, **options):
