@@ -1,12 +1,15 @@
 """The MongoDB store. All tenants share one database.
 
 The parts that store a task's call are built at once. Each other part is imported and built on first use, without I/O,
-so that a process which only sends tasks does not load it. A worker calls `import_all_parts` when it starts.
+so that a process which only sends tasks does not load it. `import_all_parts` runs when a worker starts, and before any
+fork.
 """
 # ruff: noqa: PLC0415 - see above
 
 from __future__ import annotations
 
+import os
+import threading
 from functools import cache, cached_property, lru_cache
 from importlib import import_module
 from pkgutil import walk_packages
@@ -223,6 +226,17 @@ def import_all_parts() -> None:
     package = import_module(__package__)
     for module in walk_packages(package.__path__, f"{package.__name__}."):
         import_module(module.name)
+
+
+def _free_locks() -> None:
+    """Replace the locks that `cached_property` has in Python 3.11, because a thread of the parent may have held one."""
+    for member in vars(MongoStore).values():
+        if isinstance(member, cached_property) and hasattr(member, "lock"):
+            member.lock = threading.RLock()
+
+
+# A child that is forked while another thread imports a part would wait for that thread for ever.
+os.register_at_fork(before=import_all_parts, after_in_child=_free_locks)
 
 
 def driver_database(store: Store) -> Database[dict[str, Any]]:

@@ -41,6 +41,23 @@ def with_the_others(call):
 with ThreadPoolExecutor(len(calls)) as pool:
     list(pool.map(with_the_others, calls))
 """
+FORK_DURING_FIRST_USE = """
+import os, signal, threading, time
+nothing.delay()
+is_importing = threading.Event()
+def delay_import(event, args):
+    if event == "exec" and args[0].co_filename.endswith("pause_changes.py"):
+        is_importing.set()
+        time.sleep(0.5)
+sys.addaudithook(delay_import)
+threading.Thread(target=lambda: app.outbox.store.pauses).start()
+assert is_importing.wait(60)
+if (pid := os.fork()) == 0:
+    signal.alarm(30)
+    app.outbox.store.pauses.all()
+    os._exit(0)
+assert os.waitpid(pid, 0)[1] == 0
+"""
 LIST_MODULES = """
 import sys
 @app.task(name="modules")
@@ -115,6 +132,10 @@ def test_sending_a_task_loads_no_store_of_a_feature_and_nothing_that_runs_tasks(
 def test_many_threads_can_be_the_first_to_use_the_stores(variables, mongo_harness):
     modules_after(FROM_THREADS, **variables)
     assert mongo_harness.database["trigger_effects"].count_documents({}) == 6
+
+
+def test_a_process_can_fork_while_another_thread_is_the_first_to_use_a_store(variables):
+    assert "outbox_core.stores.mongo.pause_changes" in modules_after(FORK_DURING_FIRST_USE, **variables)
 
 
 @pytest.mark.parametrize("is_spawned", [False, True], ids=["forked", "spawned"])
