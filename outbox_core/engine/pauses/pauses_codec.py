@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key
 from outbox_core.engine.pauses.scopes import NOT_RECORDED, LiftedPause, Pause, PauseKind, Scope
 from outbox_core.errors import InvalidInputError
-from outbox_core.stores.codec.base import StoredDocument, Text
+from outbox_core.stores.codec.base import StoredDocument, Text, Time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -33,11 +32,11 @@ class PauseDocument(StoredDocument):
     kind: Text
     tenant_id: Text = ""
     name: Text = ""
-    at: datetime
+    at: Time
     by: Text = ""
     why: Text = ""
-    until: datetime | None = None
-    lifted_at: datetime | None = None
+    until: Time | None = None
+    lifted_at: Time | None = None
     """When it was lifted. The document is kept, because workers may still pause effects that they had claimed."""
     over: bool = False
     """See `LiftedPause.over`. It is not stored: the store computes it when it reads lifted pauses."""

@@ -25,6 +25,7 @@ from outbox_core.stores.codec.base import (
     StoredDocument,
     StoredOrigin,
     Text,
+    Time,
     chunk_fields,
 )
 
@@ -54,9 +55,9 @@ class EffectDocument(StoredDocument):
     bot_id: Text = ""
     attempts: int = Field(default=0, ge=0)
     claims: int = Field(ge=1)
-    due_at: datetime | None = None
-    created_at: datetime
-    waiting_since: datetime | None = None
+    due_at: Time | None = None
+    created_at: Time
+    waiting_since: Time | None = None
     consume_marked: bool = False
     trace: dict[str, str] | None = None
     rank: int = 0
@@ -76,7 +77,7 @@ class EffectDocument(StoredDocument):
     runs_alone: Any = False
     batch_size: int = 0
     moved_to: str | None = None
-    first_created_at: datetime | None = None
+    first_created_at: Time | None = None
     keeps_id: bool = False
     refusals: int = Field(default=0, ge=0)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
@@ -10,10 +9,11 @@ from pydantic import Field
 from outbox_core.common.ids import join_key
 from outbox_core.lifecycle.states import MAX_WHY_CHARS
 from outbox_core.store import AuditRecord
-from outbox_core.stores.codec.base import StoredDocument, Text
+from outbox_core.stores.codec.base import StoredDocument, Text, Time
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from datetime import datetime
 
 
 class AuditDocument(StoredDocument):
@@ -23,7 +23,7 @@ class AuditDocument(StoredDocument):
     tenant_id: str
     code: str
     subject: Text = ""
-    at: datetime
+    at: Time
     by: Text = ""
     why: Text = ""
     detail: dict[str, str | int] = {}

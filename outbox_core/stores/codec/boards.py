@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from datetime import datetime
 from typing import Any
 
 from outbox_core.boards.model import Binding, Board, Card, LabelChange
 from outbox_core.errors import DefinitiveError
-from outbox_core.stores.codec.base import StoredDocument, Text, Whole, why_invalid
+from outbox_core.stores.codec.base import StoredDocument, Text, Time, Whole, why_invalid
 
 
 class StoredBinding(StoredDocument):
@@ -58,7 +57,7 @@ class StoredLabelChange(StoredDocument):
     """An entry of a card's `label_changes`."""
 
     label: str
-    at: datetime
+    at: Time
     present: bool
 
 
@@ -79,10 +78,10 @@ class CardDocument(StoredDocument):
     bot: Text = ""
     bot_args: dict[str, Any] = {}
     label_changes: list[StoredLabelChange] = []
-    changed_at: datetime | None = None
-    archived_at: datetime | None = None
-    deleted_at: datetime | None = None
-    last_deleted_at: datetime | None = None
+    changed_at: Time | None = None
+    archived_at: Time | None = None
+    deleted_at: Time | None = None
+    last_deleted_at: Time | None = None
     version: Whole = 0
 
 

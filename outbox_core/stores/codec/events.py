@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict, fields
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
@@ -25,10 +24,11 @@ from outbox_core.events.model import (
 )
 from outbox_core.events.store import Allocation, Cursor, JournalEntry
 from outbox_core.events.subscriptions import DIRECT, CatchUp, Match, Predecessor, Route, Subscription
-from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, Whole, document_id, why_invalid
+from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, Time, Whole, document_id, why_invalid
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
+    from datetime import datetime
 
 
 class EventDocument(StoredAttributes):
@@ -40,8 +40,8 @@ class EventDocument(StoredAttributes):
     event_id: str
     data: dict[str, Any] = {}
     trace: dict[str, str] = {}
-    occurred_at: datetime | None = None
-    recorded_at: datetime
+    occurred_at: Time | None = None
+    recorded_at: Time
     awaits_subscriber: bool = False
     erased: bool = False
     backfilled: list[str] | None = None
@@ -112,7 +112,7 @@ class CounterDocument(StoredDocument):
 
     last_seq: Whole
     was_undrained: bool
-    numbered_at: datetime
+    numbered_at: Time
 
 
 def decode_allocation(tenant_id: str, counter: Mapping[str, Any] | None, count: int) -> Allocation:
@@ -128,7 +128,7 @@ class StoredMark(StoredDocument):
     """One of a cursor's marks."""
 
     last_seq: Whole
-    at: datetime
+    at: Time
 
 
 class CursorDocument(StoredDocument):
@@ -138,12 +138,12 @@ class CursorDocument(StoredDocument):
     rev: Whole = 0
     marks: list[StoredMark] = []
     poison: dict[str, Whole] = {}
-    poison_at: datetime | None = None
+    poison_at: Time | None = None
     entry_id: str = ""
     journal_items: Whole = 0
     floor: Whole = 0
     paused: bool = False
-    now: datetime
+    now: Time
 
 
 def new_cursor(tenant_id: str) -> dict[str, Any]:
@@ -199,7 +199,7 @@ class JournalDocument(StoredDocument):
     skips: list[StoredSkip] = []
     rules: str | None = None
     boards: list[str] = []
-    drained_at: datetime | None = None
+    drained_at: Time | None = None
 
 
 _JOURNAL_FIELDS = tuple(JournalDocument.model_fields)
@@ -298,16 +298,16 @@ class SubscriptionDocument(StoredDocument):
     created_by: Text = ""
     from_seq: int = Field(default=0, ge=0)
     holes: list[list[int]] = []
-    created_at: datetime | None = None
+    created_at: Time | None = None
     delay: float = 0
     other_matches: list[StoredMatch] = []
     catch_up: Text = ""
     predecessors: list[StoredPredecessor] = []
     route: StoredRoute | None = None
     paused: bool = False
-    paused_at: datetime | None = None
-    bot_paused_at: datetime | None = None
-    everywhere_paused_at: datetime | None = None
+    paused_at: Time | None = None
+    bot_paused_at: Time | None = None
+    everywhere_paused_at: Time | None = None
 
 
 _SUBSCRIPTION_FIELDS = [field.name for field in fields(Subscription) if field.init and field.name != "horizon"]

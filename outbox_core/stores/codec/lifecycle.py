@@ -13,7 +13,7 @@ from outbox_core.common.payload import stored_count, stored_text
 from outbox_core.errors import InvariantError
 from outbox_core.lifecycle.consumers import Consumer, DeliveryLetter, FailedAttempts, LetterState, Start
 from outbox_core.lifecycle.events import EVENT_TYPES, PAYLOAD_VERSION, LifecycleEvent, PriorStatus, UnreadableEvent
-from outbox_core.stores.codec.base import StoredDocument, Text, Whole, why_invalid
+from outbox_core.stores.codec.base import StoredDocument, Text, Time, Whole, why_invalid
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -37,11 +37,11 @@ class LifecycleEventDocument(StoredDocument):
     event_type: str
     event_id: str
     task_id: str
-    deleted_at: datetime
+    deleted_at: Time
     prior_column: Text = ""
     prior_status: str
     writer_process_id: str
-    occurred_at: datetime
+    occurred_at: Time
     payload_version: Whole = PAYLOAD_VERSION
 
 
@@ -50,7 +50,7 @@ class FailedAttemptsDocument(StoredDocument):
 
     event_id: str
     attempts: Whole = Field(ge=0)
-    next_attempt_at: datetime
+    next_attempt_at: Time
     failure_class: Text = ""
 
 
@@ -60,18 +60,18 @@ class ConsumerDocument(StoredDocument):
     tenant_id: str
     consumer_id: str
     start: str
-    registered_at: datetime
+    registered_at: Time
     must_reconcile: bool = False
-    retired_at: datetime | None = None
-    paused_at: datetime | None = None
+    retired_at: Time | None = None
+    paused_at: Time | None = None
     stopped_for: Text = ""
     lease_owner: Text = ""
-    lease_until: datetime | None = None
-    heartbeat_at: datetime | None = None
+    lease_until: Time | None = None
+    heartbeat_at: Time | None = None
     fence: Whole = Field(default=0, ge=0)
     failing: FailedAttemptsDocument | None = None
     idle_polls: Whole = Field(default=0, ge=0)
-    next_poll_at: datetime | None = None
+    next_poll_at: Time | None = None
 
 
 class LetterDocument(StoredDocument):
@@ -84,10 +84,10 @@ class LetterDocument(StoredDocument):
     event: dict[str, Any] | None = None
     attempts: Whole = 0
     failure_class: Text = ""
-    parked_at: datetime
+    parked_at: Time
     state: str
     replays: Whole = 0
-    settled_at: datetime | None = None
+    settled_at: Time | None = None
     settled_by: Text = ""
     settled_why: Text = ""
     traceback: Text = ""

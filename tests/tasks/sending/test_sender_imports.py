@@ -58,6 +58,12 @@ if (pid := os.fork()) == 0:
     os._exit(0)
 assert os.waitpid(pid, 0)[1] == 0
 """
+WITH_A_FAKE_DATETIME = """
+import datetime
+from outbox_core.stores.mongo.store import import_all_parts
+datetime.datetime = type("FakeDatetime", (datetime.datetime,), {})  # As freezegun does.
+import_all_parts()
+"""
 LIST_MODULES = """
 import sys
 @app.task(name="modules")
@@ -136,6 +142,10 @@ def test_many_threads_can_be_the_first_to_use_the_stores(variables, mongo_harnes
 
 def test_a_process_can_fork_while_another_thread_is_the_first_to_use_a_store(variables):
     assert "outbox_core.stores.mongo.pause_changes" in modules_after(FORK_DURING_FIRST_USE, **variables)
+
+
+def test_the_stores_can_be_loaded_while_a_test_has_frozen_the_time():
+    assert "outbox_core.stores.codec.events" in modules_after(WITH_A_FAKE_DATETIME)
 
 
 @pytest.mark.parametrize("is_spawned", [False, True], ids=["forked", "spawned"])

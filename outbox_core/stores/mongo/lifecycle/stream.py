@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from pymongo import ReturnDocument
@@ -12,7 +11,7 @@ from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import EventConflictError, UnstorableRowError
 from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, event_type, numbered
 from outbox_core.lifecycle.store import StreamPage
-from outbox_core.stores.codec.base import StoredDocument, Whole, why_invalid
+from outbox_core.stores.codec.base import StoredDocument, Time, Whole, why_invalid
 from outbox_core.stores.codec.lifecycle import OUTBOX, SEQUENCES, damaged_counter, event_document
 from outbox_core.stores.mongo.documents import decode_leniently, raw, whole_number
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
@@ -38,7 +37,7 @@ class StreamCounterDocument(StoredDocument):
     """A tenant's counter in lifecycle_sequences."""
 
     last_sequence: Whole
-    numbered_at: datetime
+    numbered_at: Time
 
 
 class MongoLifecycleStream:
