@@ -113,7 +113,11 @@ def test_a_released_call_stays_if_two_calls_would_share_its_receipts(shop, recwa
     assert re.search(STAYS, str(recwarn.pop(OutboxWarning).message))
 
 
-def test_a_call_that_starts_during_its_handover_keeps_its_receipts(shop, monkeypatch):
+@pytest.mark.parametrize("is_call_stored", [False, True], ids=["match", "call"])
+def test_a_call_that_starts_during_its_handover_keeps_its_receipts(shop, monkeypatch, is_call_stored):
+    if is_call_stored:
+        assert shop.kit.outbox.run_slice("test").settled == 1
+    assert shop.runs == []
     read_rows = handing_over.rows_by_id
 
     def read_and_run(*args):
