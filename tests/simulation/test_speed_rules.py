@@ -77,7 +77,7 @@ RULES = {
     "flood": Rule(
         DISPATCH + "watcher._FLOOD",
         math.inf,
-        load(Calls(450, 0.01), Calls(100, after_s=0.2), round_trip_ms=2),
+        load(Calls(450, 0.01), Calls(300, after_s=0.2), round_trip_ms=2),
         ANNOUNCEMENTS,
     ),
     "one-listener": Rule(DISPATCH + "peers.Peers.listeners", every_member, STEADY, ANNOUNCEMENTS),
@@ -230,8 +230,8 @@ RULES = {
     "resumed-by-outcome": Rule("outbox_core.engine.settle.combined.resuming_call", returning(), STEPS, MEAN),
 }
 QUICK = {"stream", "claim-by-id", "claim-from-document", "overflow", "stored-as-claimed", "combined-write"}
-SEEDS = {"poll-gap": 6, "sampling": 3}
-"""These figures depend on which worker wins each race, so they are the means of several runs."""
+SEEDS = {"flood": 5, "poll-gap": 6, "sampling": 3}
+"""These figures depend on which worker or thread wins each race, so they are the means of several runs."""
 
 measured = cache(Load.measure)
 
