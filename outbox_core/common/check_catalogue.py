@@ -6,7 +6,7 @@ from enum import Enum, StrEnum
 
 
 class Stage(StrEnum):
-    """When a check is made, which decides what `strict=True` does about it."""
+    """When a check is made, which decides what `strict` does about it."""
 
     DEFINITION = "definition"
     """A task is defined, or a worker starts. The app does not load."""
@@ -21,11 +21,13 @@ class Stage(StrEnum):
 class Check(Enum):
     """Something that the outbox does not do as written, although a correct program might write it."""
 
-    def __init__(self, check_id: str, stage: Stage, consequence: str, fix: str) -> None:
+    def __init__(self, check_id: str, stage: Stage, consequence: str, fix: str, since: str = "0.6") -> None:
         self.id = check_id
         self.stage = stage
         self.consequence = consequence
         self.fix = fix
+        self.is_new = since == "0.7"
+        """Whether only `strict="0.7"` makes it an error."""
 
     UNKNOWN_OPTION = (
         "unknown-option",
@@ -149,9 +151,9 @@ class Check(Enum):
         Stage.CALL,
         "The resumed task skips its wait, or with `strict` is held.",
         (
-            "The task now takes a different path than before it was suspended. "
-            "Roll the release back, keep the old path with `self.step.patched`, or run `outbox tasks run "
-            "--accept-changes`. If a query or a test such as `while not ready():` leads to the wait, put it in a step. "
+            "If a query, a flag or the time decides whether the task reaches the wait, read it in a step, or use "
+            "`self.step.now()`. If a release has changed the task, keep the old path with `self.step.patched`, run "
+            "`outbox tasks run --accept-changes`, or roll the release back. "
             "A held task does not fail, and is tried again at least once a minute."
         ),
     )
@@ -159,7 +161,7 @@ class Check(Enum):
         "call-outside-step",
         Stage.CALL,
         "Code outside the steps runs each time that the task resumes, so the call, event or signal is repeated.",
-        "Make it in a step, or give it a fixed id.",
+        'Make it in a step, as in `self.step.run("mail", mail.delay, 17)`.',
     )
     CALL_WHILE_SUSPENDING = (
         "call-while-suspending",
@@ -254,8 +256,11 @@ class Check(Enum):
     STEP_NOT_REACHED = (
         "step-not-reached",
         Stage.REPORT,
-        "If a release has renamed that step, or lacks the patch that led to it, its work has been done twice.",
-        "Keep the old name for waiting calls with `self.step.patched`. Read the items of a loop in a step.",
+        "The task has taken another path than its earlier run. If a release has renamed a step, its work is repeated.",
+        (
+            "Read what decides the path, such as a flag or the items of a loop, in a step. "
+            "After a release, keep the old path for waiting calls with `self.step.patched`."
+        ),
     )
     RESULT_OF_OTHER_ARGUMENTS = (
         "result-of-other-arguments",

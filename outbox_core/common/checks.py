@@ -7,7 +7,7 @@ import logging
 import warnings
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.errors import ConfigurationError, OutboxWarning, StrictModeError
@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 
 _LIBRARIES = frozenset({"outbox_core", "celery", "kombu", "pymongo", "vine", "contextlib", "functools", "asyncio"})
 _IDS = frozenset(check.id for check in Check)
+
+Strictness = bool | Literal["0.7"]
+"""A value of `strict`. True selects the checks of release 0.6, and "0.7" the checks and defaults of release 0.7."""
 
 is_too_late: ContextVar[bool] = ContextVar("outbox_too_late", default=False)
 """Whether the calls being made were accepted earlier, as the next tasks of a chain were. Their checks only report."""
@@ -62,6 +65,8 @@ class Checks:
 
     def __init__(self) -> None:
         self.is_strict = False
+        self.is_0_7 = False
+        """Whether the app has `strict="0.7"`."""
         self.on_failure: Callable[[Finding], None] = lambda _: None
         """Set in a worker, to count each failure."""
         self.standing: dict[Finding, None] = {}
@@ -69,23 +74,29 @@ class Checks:
         self._allowed: set[str] = set()
         self._warned: dict[Any, Any] = {}
 
-    def configure(self, *, strict: bool, allow: str | Iterable[str]) -> None:
+    def configure(self, *, strict: Strictness, allow: str | Iterable[str]) -> None:
         """Add the arguments of `install`. Raises ConfigurationError."""
-        if not isinstance(strict, bool):
-            raise ConfigurationError(f"strict: {strict!r:.80} must be True or False")
+        is_0_7 = isinstance(strict, str) and strict == "0.7"
+        if not is_0_7 and not isinstance(strict, bool):
+            raise ConfigurationError(f'strict: {strict!r:.80} must be the string "0.7", True or False')
         entries = list(allow) if isinstance(allow, list | tuple | set | frozenset) else [allow]
         self._allowed.update([_valid_entry(entry) for entry in entries])
-        self.is_strict |= strict
+        self.is_strict |= bool(strict)
+        self.is_0_7 |= is_0_7
 
     def allows(self, check: Check, subject: str = "") -> bool:
         """Return whether the app has exempted a check, everywhere or for this subject."""
         return check.id in self._allowed or f"{check.id}:{subject}" in self._allowed
 
-    def refuses(self, check: Check, subject: str = "") -> bool:
-        """Return whether a failure of the check raises StrictModeError."""
-        return self.is_strict and not self.allows(check, subject)
+    def refuses(self, check: Check, subject: str = "", *, is_new: bool = False) -> bool:
+        """Return whether a failure of the check raises StrictModeError.
 
-    def fail(self, check: Check, subject: str, detail: str, *, example: str = "") -> None:
+        A check that release 0.6 lacked only warns with `strict=True`. So does a case of an older check that `is_new`.
+        """
+        is_selected = self.is_0_7 if is_new or check.is_new else self.is_strict
+        return is_selected and not self.allows(check, subject)
+
+    def fail(self, check: Check, subject: str, detail: str, *, example: str = "", is_new: bool = False) -> None:
         """Warn at the application's line that is running, or with `strict` raise StrictModeError.
 
         `detail` says what was found, and must hold no id or other value that differs for each call.
@@ -95,7 +106,7 @@ class Checks:
         elif not self.allows(check, subject):
             finding = Finding(check, subject, detail, example)
             self.on_failure(finding)
-            self._raise_if_strict(finding)
+            self._raise_if_strict(finding, is_new=is_new)
             self._warn(finding, _calling_place())
 
     def fail_definition(self, check: Check, subject: str, detail: str, function: object = None) -> None:
@@ -126,8 +137,8 @@ class Checks:
         """Drop the findings of a check that a definition no longer fails."""
         self.standing = {one: None for one in self.standing if (one.check, one.subject) != (check, subject)}
 
-    def _raise_if_strict(self, finding: Finding) -> None:
-        if self.is_strict:
+    def _raise_if_strict(self, finding: Finding, *, is_new: bool = False) -> None:
+        if self.refuses(finding.check, finding.subject, is_new=is_new):
             detail = f"{finding.detail} (id {finding.example})" if finding.example else finding.detail
             raise StrictModeError(str(replace(finding, detail=detail)))
 

@@ -277,14 +277,16 @@ class Doctor:
         """Yield one result for the checks that fail. Those that workers have counted are among the alarms."""
         checks = self._outbox.runtime.checks
         fixes: dict[str, str] = {}
+        is_refused = False
         try:
             for finding in self._findings():
+                is_refused |= checks.refuses(finding.check, finding.subject)
                 if not checks.allows(finding.check, finding.subject):
                     fixes[f"{finding.problem} [{finding.key}]"] = finding.check.fix
         except OutboxError as error:
             yield "further checks", CheckResult("warning", f"they cannot be made: {error}", "check the server")
         if fixes:
-            status = "error" if checks.is_strict else "warning"
+            status = "error" if is_refused else "warning"
             listed = list(fixes)[:_MAX_FINDINGS]
             more = f" {len(fixes) - len(listed)} more are not listed." if len(fixes) > len(listed) else ""
             distinct_fixes = dict.fromkeys(fixes[problem] for problem in listed)

@@ -46,6 +46,7 @@ from outbox_core.worker.celery.scope import task_scope
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from outbox_core.common.checks import Strictness
     from outbox_core.common.libraries import LibraryProblem
     from outbox_core.engine.runtime import RunScope
     from outbox_core.settings import Settings
@@ -75,7 +76,7 @@ def install(  # noqa: PLR0913 - keyword options
     durable: str | Iterable[str] = (),
     periodic: bool = False,
     lifespan: Callable[..., AbstractAsyncContextManager[object]] | None = None,
-    strict: bool = False,
+    strict: Strictness = False,
     allow: str | Iterable[str] = (),
     ordered_ids: bool = False,
 ) -> Outbox:
@@ -91,8 +92,9 @@ def install(  # noqa: PLR0913 - keyword options
     "shop.*", of tasks to make durable whatever their base class. With `periodic`, workers fire the durable entries of
     `beat_schedule` instead of beat. Each process enters `lifespan` before its first async task, which finds what it
     yields in `self.lifespan`. With `strict`, a failed check raises StrictModeError instead of issuing an OutboxWarning.
-    `allow` holds the ids of checks to exempt, each alone or as "id:task". With `ordered_ids`, default task ids are
-    UUIDs of version 7, which need less of MongoDB's cache. If the process has no default app, this one becomes it.
+    `strict="0.7"` selects the checks and defaults of release 0.7, and `strict=True` those of release 0.6. `allow` holds
+    the ids of checks to exempt, each alone or as "id:task". With `ordered_ids`, default task ids are UUIDs of version
+    7, which need less of MongoDB's cache. If the process has no default app, this one becomes it.
     Raises ConfigurationError.
     """
     if not isinstance(app, Celery):
