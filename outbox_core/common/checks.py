@@ -101,12 +101,13 @@ class Checks:
 
         `detail` says what was found, and must hold no id or other value that differs for each call.
         """
-        if is_too_late.get():
+        is_unselected = (is_new or check.is_new) and not self.is_0_7
+        if is_too_late.get() or is_unselected:
             self.report(check, subject, detail, example=example)
         elif not self.allows(check, subject):
             finding = Finding(check, subject, detail, example)
             self.on_failure(finding)
-            self._raise_if_strict(finding, is_new=is_new)
+            self._raise_if_strict(finding)
             self._warn(finding, _calling_place())
 
     def fail_definition(self, check: Check, subject: str, detail: str, function: object = None) -> None:
@@ -137,8 +138,8 @@ class Checks:
         """Drop the findings of a check that a definition no longer fails."""
         self.standing = {one: None for one in self.standing if (one.check, one.subject) != (check, subject)}
 
-    def _raise_if_strict(self, finding: Finding, *, is_new: bool = False) -> None:
-        if self.refuses(finding.check, finding.subject, is_new=is_new):
+    def _raise_if_strict(self, finding: Finding) -> None:
+        if self.refuses(finding.check, finding.subject):
             detail = f"{finding.detail} (id {finding.example})" if finding.example else finding.detail
             raise StrictModeError(str(replace(finding, detail=detail)))
 

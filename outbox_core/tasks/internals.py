@@ -313,6 +313,28 @@ def body_name(task: Any) -> str:
     return "_orig_run" if hasattr(task, "_orig_run") else "run"
 
 
+def wrap_inside_autoretry(task: Any, wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
+    """Wrap the function that a task's `autoretry_for` calls, unless it has none or that was done already."""
+    function = getattr(task, "_orig_run", None)
+    if function is not None and getattr(function, "outbox_wrapped", False) is not True:
+        wrapped = wrap(function)
+        vars(wrapped)["outbox_wrapped"] = True
+        task._orig_run = wrapped
+
+
+def autoretry_covers(task: Any, error: Exception) -> bool:
+    """Return whether a task's `autoretry_for` and `dont_autoretry_for` select an error."""
+    is_excluded = isinstance(error, tuple(getattr(task, "dont_autoretry_for", ())))
+    return not is_excluded and isinstance(error, tuple(getattr(task, "autoretry_for", ())))
+
+
+def autoretry_limit(task: Any) -> int | None:
+    """Return the `max_retries` that applies to a task's `autoretry_for`. None means no limit."""
+    given = getattr(task, "override_max_retries", getattr(task, "retry_kwargs", {}).get("max_retries"))
+    limit: int | None = task.max_retries if given is None else given
+    return limit
+
+
 def pydantic_cell(function: Callable[..., Any]) -> Any:
     """Return the cell in which Celery's wrapper for `pydantic=True` keeps the task's function, or None."""
     wrapper: Any = getattr(function, "__func__", function)

@@ -104,6 +104,8 @@ class DurableTask(Task):
 
     transactional = False
     """Whether writes through `self.transaction` commit with the outcome, exactly once."""
+    retry_steps: bool | None = None
+    """Whether a step is retried before the function sees its error. The default is True with `strict="0.7"`."""
     concurrency: int | None = None
     """How many calls may run at a time, on all workers together."""
     per_tenant = False

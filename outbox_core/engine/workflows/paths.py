@@ -47,6 +47,8 @@ class OpenWait:
     """The id of the run's worker, if the run had followed the new path of a patch."""
     unrecorded: tuple[str, ...] = ()
     """The places that the run reached but did not store, such as a cancelled step. The next run may reach them too."""
+    follows_no_call: bool = False
+    """Whether the run is known to have made no call, event or signal outside its steps."""
     held_at: str = ""
     """Where the latest run was stopped because it had deviated from its path, such as "step 'pay'" or END."""
     held_since: datetime | None = None
@@ -82,6 +84,10 @@ class PathChange:
     """The label of an open wait to which the run did not return."""
     unreached: tuple[int, ...] | None = None
     """The positions of the finished steps that the run did not reach."""
+    first_run_at: datetime | None = None
+    """A new value of the `Workflow` field of this name, as are the next two."""
+    unfinished_items: tuple[tuple[str, int], ...] = ()
+    retry_arguments: tuple[str, ...] = ()
 
 
 def step_label(name: str, number: int) -> str:
@@ -119,6 +125,7 @@ def read_open_wait(document: Mapping[str, Any]) -> OpenWait | None:
         patches=tuple(stored_ids(stored.get("patches"))),
         worker=stored_text(stored, "worker"),
         unrecorded=tuple(stored_ids(stored.get("unrecorded"))),
+        follows_no_call=stored.get("follows_no_call") is True,
         held_at=stored_text(stored, "held_at"),
         held_since=stored_time(stored, "held_since"),
     )

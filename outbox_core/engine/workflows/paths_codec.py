@@ -10,7 +10,8 @@ from outbox_core.engine.workflows.paths import OPEN_WAIT
 if TYPE_CHECKING:
     from outbox_core.engine.workflows.paths import OpenWait, PathChange
 
-PATH_FIELDS = (OPEN_WAIT, "patches", "skipped_wait", "unreached")
+RUN_NOTES = ("first_run_at", "unfinished_items", "retry_arguments")
+PATH_FIELDS = (OPEN_WAIT, "patches", "skipped_wait", "unreached", *RUN_NOTES)
 
 _IS_CURRENT = {"$eq": [f"${OPEN_WAIT}.claims", {"$ifNull": ["$claims", 0]}]}
 
@@ -41,6 +42,12 @@ def path_values(change: PathChange) -> dict[str, Any]:
         values["skipped_wait"] = change.skipped_wait
     if change.unreached is not None:
         values["unreached"] = list(change.unreached) or None
+    if change.first_run_at is not None:
+        values["first_run_at"] = change.first_run_at
+    if change.unfinished_items:
+        values["unfinished_items"] = list(map(list, change.unfinished_items))
+    if change.retry_arguments:
+        values["retry_arguments"] = list(change.retry_arguments)
     return values
 
 

@@ -68,6 +68,8 @@ class StoredStep:
     """The encoded exception with which it ended."""
     caught: bool = False
     """Whether the task has caught the error, which is then kept for later runs."""
+    is_last_error: bool = False
+    """Whether the error came after `retry_steps` had used the task's retries, so that it is not retried again."""
     succeeded: bool = False
     """Whether the function succeeded, but its result could not be stored. The error is then kept for later runs."""
     until: datetime | None = None
@@ -86,6 +88,8 @@ class StoredStep:
     """A hash of the name and arguments of each of a call's tasks, until the call has a value."""
     arguments: str = ""
     """A hash of the arguments of its function or its signature; see `hash_arguments`."""
+    argument_keys: str = ""
+    """The same for the primary keys of the arguments that have no attribute `id`."""
     in_handler: bool = False
     """Whether it began while the task was handling an exception."""
     handled_by: str = ""
@@ -108,8 +112,16 @@ class StoredStep:
 
     @property
     def is_progress(self) -> bool:
-        """Whether storing it restarts the count of retries. A failure does not, because a retry may store it again."""
-        return bool(self.value) or self.signal is not None or self.kind is StepKind.SLEEP
+        """Whether storing it restarts the count of retries. A failure does not if a retry may store it again."""
+        is_given_up = self.is_last_error and self.caught
+        return bool(self.value) or self.signal is not None or self.kind is StepKind.SLEEP or is_given_up
+
+    @property
+    def ended_at(self) -> datetime:
+        """When a step that has ended did so. A sleep or a timeout ends at its time, whenever a run notices that."""
+        if self.until is None or self.signal is not None:
+            return self.at
+        return max(self.until, self.began or self.until)
 
     @property
     def size(self) -> int:
@@ -157,6 +169,12 @@ class Workflow:
     patches: dict[str, Patch] = field(default_factory=dict)
     unreached: tuple[int, ...] = ()
     """The positions of the finished steps that the last complete run did not reach."""
+    first_run_at: datetime | None = None
+    """When the call first started. It is stored only if the task has asked for `step.now()`."""
+    unfinished_items: tuple[tuple[str, int], ...] = ()
+    """For each loop that a run has left in a step, a hash of that step's name and arguments, and the step's number."""
+    retry_arguments: tuple[str, ...] = ()
+    """A hash of each argument of the task that a retry has changed."""
 
     def still_set_aside(self) -> list[StoredStep]:
         """Return the steps that were set aside, and have not been stored again."""

@@ -14,7 +14,7 @@ from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import large_queue
 from outbox_core.engine.workflows.paths import read_open_wait
-from outbox_core.engine.workflows.paths_codec import path_values
+from outbox_core.engine.workflows.paths_codec import RUN_NOTES, path_values
 from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Workflow, wait_target
 from outbox_core.stores.codec.base import with_chunks
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 WORKFLOW_FIELDS = (
     "steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay", "error_step", "patches",
-    "unreached",
+    "unreached", *RUN_NOTES,
 )  # fmt: skip
 CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "done_at": None}
 """A filter for the replaced tasks that wait for the last task of a canvas to take over their ids."""

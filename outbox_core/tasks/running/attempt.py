@@ -165,6 +165,7 @@ class Attempt:
         if self._steps.log is not None:
             errors += self._steps.log.take_errors()
             self._steps.log = None
+            self._steps.final_error = None
         if self.traced is not None and self.traced.info:
             errors.append(self.traced.info.retval)
         self._retry.release()
@@ -412,6 +413,14 @@ class Attempt:
     def check_call(self, what: str, *, has_id: bool) -> None:
         """See `RunSteps.check_call`."""
         self._steps.check_call(what, has_id=has_id)
+
+    def note_loose_call(self, what: str) -> None:
+        """See `RunSteps.note_loose_call`."""
+        self._steps.note_loose_call(what)
+
+    def retrying_steps(self) -> AbstractContextManager[None]:
+        """See `RunSteps.retrying`."""
+        return self._steps.retrying()
 
     def check_write(self, what: str) -> None:
         """See `RunSteps.check_write`."""

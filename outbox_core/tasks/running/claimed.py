@@ -187,6 +187,11 @@ class ClaimedTask:
         """Estimate the server time."""
         return self.job.now()
 
+    def postponable_until(self, *, is_renewed: bool) -> datetime:
+        """Return until when the task may be postponed. That time `is_renewed` if this run has finished a step."""
+        since = None if is_renewed else self.effect.waiting_since
+        return (since or self.now()) + self.limits.retry_later_max
+
     def limited(self, hard: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
         """Trace and measure the task's body, and interrupt it at its time limits."""
         return running(self.runtime, self.job, self.effect.name, hard, soft)

@@ -127,5 +127,4 @@ class Failures:
     def deadline(self) -> datetime:
         """Return until when the task may be postponed. A finished step renews that time."""
         is_renewed = self._steps.log is not None and self._steps.log.has_progressed
-        since = None if is_renewed else self._run.effect.waiting_since
-        return (since or self._run.now()) + self._run.limits.retry_later_max
+        return self._run.postponable_until(is_renewed=is_renewed)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.handler import Handler
     from outbox_core.tasks.running.worker_state import WorkerState
+    from outbox_core.tasks.steps.arguments import Arguments
 
 TIME_LIMIT = timedelta(seconds=30)
 _BRANCH_WAIT_S = 2.0
@@ -47,7 +48,11 @@ class _ReplayedSteps(CheckedStepLog):
     def _is_strict(self) -> bool:
         return True
 
-    def _check_step(self, name: str, number: int, kind: StepKind, arguments: str) -> None:
+    @property
+    def _may_omit_wait(self) -> bool:
+        return False
+
+    def _check_step(self, name: str, number: int, kind: StepKind, arguments: Arguments) -> None:
         super()._check_step(name, number, kind, arguments)
         if self.path.is_expected(name, number):
             self._lock.notify_all()

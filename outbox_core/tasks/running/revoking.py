@@ -24,7 +24,7 @@ from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.notices import announce_revoked
 from outbox_core.tasks.sending.postponed import limited_waits
-from outbox_core.tasks.steps.outside import should_send
+from outbox_core.tasks.steps.outside import should_revoke
 from outbox_core.tasks.task import is_in_memory
 from outbox_core.tasks.waits import NotTakenError
 
@@ -43,7 +43,7 @@ class DurableControl(Control):
 
         A termination is stored too, because a worker that is shutting down or reconnecting misses the broadcast.
         """
-        if not should_send("a revocation", has_id=True):
+        if not should_revoke():
             return None
         if is_in_memory(self.app):
             return super().revoke(task_id, destination, terminate, *args, **kwargs)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -47,6 +48,8 @@ class RunRetry:
     def call_celery(self, request: Any, call_retry: Callable[[], Any]) -> Any:
         """Call Celery's `retry`, which sees only the retries since the last finished step."""
         raise_refusal(self._run.effect)
+        if self._steps.final_error is not None and self._steps.final_error is sys.exception():
+            raise self._steps.final_error  # This call is from `autoretry_for`.
         progress = self._steps.log or self._run.call.workflow
         if self._steps.log is not None:
             self._steps.log.refuse_retry()
@@ -86,6 +89,8 @@ class RunRetry:
             options[RANK] = BACKFILL_RANK
         if self._run.call.debounce_key:
             self._new_arguments = repr((list(args or ()), kwargs or {})) != self._arguments
+        if self._steps.log is not None:
+            self._steps.log.note_retry(args or (), kwargs or {})
         stored = read_message(self._run.call.message)
         for name in stored.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them, which would reveal what they hide.
             options.setdefault(name, stored[name])

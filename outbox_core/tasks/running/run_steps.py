@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.engine.workflows.paths import WITHOUT_STEPS
 from outbox_core.errors import (
     ConfigurationError,
@@ -13,8 +14,11 @@ from outbox_core.errors import (
 )
 from outbox_core.tasks.sql.uses import refusal_of
 from outbox_core.tasks.steps.log import Suspension
+from outbox_core.tasks.steps.retrying import prepare_step_retries
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.run_state import RunState
@@ -36,7 +40,13 @@ class RunSteps:
         self._log_class = log_class
         self._lock = threading.Lock()
         self._early_writes: list[str] = []
+        self._early_call = ""
+        self._started_at = run.now()
+        self._is_inside_autoretry = False
         self.log: CheckedStepLog | None = None
+        self.final_error: BaseException | None = None
+        """The error with which the function has ended, if `autoretry_for` must not retry it."""
+        prepare_step_retries(task)
 
     def open(self) -> CheckedStepLog:
         """Return the run's steps. Raises ConfigurationError outside the task's body."""
@@ -47,14 +57,51 @@ class RunSteps:
                 self.log = self._log_class(self._task, self._run, self._worker.is_leaving, self._state.transaction)
                 self._run.note_steps()
                 self.log.refusal = refusal_of(self._run.effect)
+                self.log.started_at = self._started_at
+                self.log.is_inside_autoretry = self._is_inside_autoretry
                 for what in self._early_writes:
                     self.log.path.note_unrecorded(what)
+                if self._early_call:
+                    self.log.note_loose_call(self._early_call)
         return self.log
+
+    @contextmanager
+    def retrying(self) -> Iterator[None]:
+        """Surround the task's function inside `autoretry_for`, and raise the error that the function was not shown."""
+        self._is_inside_autoretry = True
+        if self.log is not None:
+            self.log.is_inside_autoretry = True
+        try:
+            yield
+        except BaseException as error:  # The function may raise anything after a step has ended its run.
+            reraise_shutdown(error)
+            hidden = self._take_hidden_error()
+            if hidden is None:
+                self.final_error = error if self.log is not None and self.log.is_final(error) else None
+                raise
+            self._run.job.errors.append(error)
+        else:
+            hidden = self._take_hidden_error()
+        if hidden is not None:
+            raise hidden
+
+    def _take_hidden_error(self) -> Exception | None:
+        self._is_inside_autoretry = False
+        return None if self.log is None else self.log.take_hidden_error()
 
     def check_call(self, what: str, *, has_id: bool) -> None:
         """Check a call, event or signal that the body makes outside its steps."""
         if self.log is not None and not self._state.body_ended:
             self.log.check_call(what, has_id=has_id)
+
+    def note_loose_call(self, what: str) -> None:
+        """Note a call, event or signal that the body has made outside its steps."""
+        if not self._state.body_started or self._state.body_ended:
+            return
+        if self.log is None:
+            self._early_call = self._early_call or what
+        else:
+            self.log.note_loose_call(what)
 
     def check_write(self, what: str) -> None:
         """Check a write that the body makes outside its steps, and that no earlier run has made."""

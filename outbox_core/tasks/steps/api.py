@@ -14,6 +14,7 @@ from weakref import ref
 
 from kombu.utils.uuid import uuid
 
+from outbox_core.common.checks import checks_of
 from outbox_core.common.django_threads import orm_executor
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import as_duration
@@ -24,13 +25,13 @@ from outbox_core.engine.workflows.steps import StepKind, StoredStep
 from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt, current_step, running_attempts
-from outbox_core.tasks.steps.arguments import hash_arguments
-from outbox_core.tasks.steps.calls import hash_signature, require_durable
+from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments, read_arguments
+from outbox_core.tasks.steps.calls import require_durable, signature_arguments
 from outbox_core.tasks.steps.log import StepLog, Suspension
 from outbox_core.tasks.task import calling_task, is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
     from concurrent.futures import Executor
     from contextlib import AbstractContextManager
 
@@ -55,6 +56,14 @@ class _Steps:
         log, step = running
         return sha256(join_key(log.identity, str(step.number), step.name).encode()).hexdigest()[:32]
 
+    def now(self) -> datetime:
+        """Return when the last step or wait before this line ended, or else when the call first started.
+
+        Use it instead of `datetime.now()` outside steps, because it is the same in every run. It is in UTC, does not
+        advance between steps, and is not awaited.
+        """
+        return self._log.time_reached()
+
     def patched(self, name: str) -> bool:
         """Return whether this call takes the new path of a changed workflow. It is not awaited.
 
@@ -63,7 +72,12 @@ class _Steps:
         """
         return self._log.patched(name)
 
-    def _entered(self, name: str, kind: StepKind, arguments: str = "") -> AbstractContextManager[StoredStep]:
+    def _arguments(self, function: object, args: Sequence[object], kwargs: Mapping[str, object]) -> Arguments:
+        return read_arguments(function, args, kwargs, splits_times=checks_of(self._log.task.app).is_0_7)
+
+    def _entered(
+        self, name: str, kind: StepKind, arguments: Arguments = NO_ARGUMENTS
+    ) -> AbstractContextManager[StoredStep]:
         return self._log.entered(name, self._log.number(name), kind, arguments)
 
     def _transaction(self, step: StoredStep, body: Callable[[OutboxTransaction], object]) -> Any:
@@ -121,7 +135,7 @@ class Steps(_Steps):
     def run(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function, unless an earlier run has stored its result. A crash during the call repeats it."""
         log = self._log
-        with self._entered(name, StepKind.RUN, hash_arguments(function, args, kwargs)) as step:
+        with self._entered(name, StepKind.RUN, self._arguments(function, args, kwargs)) as step:
             if step.has_result:
                 return log.result(step)
             _require_function(step, function)
@@ -134,7 +148,7 @@ class Steps(_Steps):
 
     def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Any:
         """Commit the writes of `body(transaction)` exactly once, and return its result. It may be called again."""
-        with self._entered(name, StepKind.TRANSACTION, hash_arguments(body, (), {})) as step:
+        with self._entered(name, StepKind.TRANSACTION, self._arguments(body, (), {})) as step:
             return self._transaction(step, body)
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> None:
@@ -149,7 +163,7 @@ class Steps(_Steps):
 
     def call(self, name: str, /, signature: Any) -> Any:
         """Start a durable signature, suspend the task until it has ended, and return its result or raise its error."""
-        with self._entered(name, StepKind.CALL, hash_signature(signature)) as step:
+        with self._entered(name, StepKind.CALL, self._arguments(None, *signature_arguments(signature))) as step:
             return self._call(step, signature)
 
 
@@ -159,7 +173,7 @@ class AsyncSteps(_Steps):
     def run(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Awaited:
         """Like `Steps.run`. A synchronous function is called in a thread."""
         work = partial(self._run, function, args, kwargs)
-        return self._tracked(name, StepKind.RUN, work, hash_arguments(function, args, kwargs))
+        return self._tracked(name, StepKind.RUN, work, self._arguments(function, args, kwargs))
 
     def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Awaited:
         """Like `Steps.transaction`. The body is synchronous, and is called in a thread."""
@@ -167,7 +181,7 @@ class AsyncSteps(_Steps):
             name,
             StepKind.TRANSACTION,
             lambda step: self._in_thread(self._transaction, step, body, executor=orm_executor()),
-            hash_arguments(body, (), {}),
+            self._arguments(body, (), {}),
         )
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> Awaited:
@@ -180,13 +194,13 @@ class AsyncSteps(_Steps):
 
     def call(self, name: str, /, signature: Any) -> Awaited:
         """Like `Steps.call`."""
-        arguments = hash_signature(signature)
+        arguments = self._arguments(None, *signature_arguments(signature))
         return self._tracked(
             name, StepKind.CALL, lambda step: self._after_yielding(self._call, step, signature), arguments
         )
 
     def _tracked(
-        self, name: str, kind: StepKind, work: Callable[[StoredStep], Awaited], arguments: str = ""
+        self, name: str, kind: StepKind, work: Callable[[StoredStep], Awaited], arguments: Arguments = NO_ARGUMENTS
     ) -> Awaited:
         """Track a step until it is awaited. Python would only warn, and the task would go on without the step."""
         log = self._log

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.workflows.paths import step_label
-from outbox_core.tasks.steps.arguments import by_name
+from outbox_core.tasks.steps.arguments import by_name, value_hashes
 
 if TYPE_CHECKING:
-    from outbox_core.engine.workflows.steps import StoredStep, Workflow
+    from collections.abc import Container, Mapping, Sequence
+
+    from outbox_core.engine.workflows.steps import StepKey, StoredStep, Workflow
+    from outbox_core.tasks.steps.arguments import Arguments
 
 
 class _Uses:
@@ -29,11 +33,11 @@ class ArgumentChanges:
         self._uses: dict[str, _Uses] = defaultdict(_Uses)
         self._changed: dict[str, _Uses] = {}
 
-    def is_shifted(self, name: str, arguments: str, stored: StoredStep | None, *, is_moved: bool) -> bool:
-        """Note a step. It `is_moved` if it was stored before a step that now precedes it."""
+    def is_shifted(self, name: str, arguments: str, stored: str, *, is_moved: bool) -> bool:
+        """Note a step's present and `stored` hashes. It `is_moved` if it was stored before one that now precedes it."""
         uses = self._uses[name]
         uses.count += 1
-        earlier = by_name(stored.arguments) if stored else {}
+        earlier = by_name(stored)
         for argument, value in by_name(arguments).items():
             uses.values[argument].add(value)
             if earlier.get(argument, value) != value:
@@ -56,3 +60,42 @@ class ArgumentChanges:
     def single_uses(self) -> list[str]:
         """Return the names that were used once, with other arguments. Each may be a loop with one item left."""
         return [name for name, uses in self._changed.items() if uses.changed and uses.count == 1]
+
+
+class MisplacedArguments:
+    """Notices that a finished step gets arguments which an earlier run has left for work that is still to be done."""
+
+    def __init__(self, workflow: Workflow, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+        self._workflow = workflow
+        self._own = value_hashes(args, kwargs)
+        self._finished = {step.key for step in workflow.steps.values() if step.has_result}
+        self._unfinished = dict(workflow.unfinished_items)
+        self._first_uses: dict[str, StepKey] = {}
+        """The first step of this run with each name and content."""
+        self.retry_arguments: tuple[str, ...] = ()
+        """The new value of `Workflow.retry_arguments`, if this run has asked for a retry with other arguments."""
+
+    def is_misplaced(self, key: StepKey, arguments: Arguments, stored: StoredStep | None) -> bool:
+        """Note a step. Return whether it has finished, but gets the arguments of an unfinished step or of a retry."""
+        name, _number = key
+        item = sha256(f"{arguments.content}{name}".encode()).hexdigest()[:16]
+        self._first_uses.setdefault(item, key)
+        if stored is None or not stored.has_result:
+            return False
+        unfinished = self._unfinished.get(item)
+        if unfinished is not None and (name, unfinished) not in self._finished:
+            return True
+        earlier = by_name(stored.arguments)
+        changed = {value for entry, value in by_name(arguments.values).items() if earlier.get(entry, value) != value}
+        return not changed.isdisjoint(self._own.intersection(self._workflow.retry_arguments))
+
+    def unfinished_items(self, finished: Container[StepKey]) -> tuple[tuple[str, int], ...]:
+        """Return the new value of `Workflow.unfinished_items`, or nothing if this run has left no loop in a step."""
+        unfinished = ((item, key[1]) for item, key in self._first_uses.items() if key not in finished)
+        return tuple((item, number) for item, number in unfinished if number > 1)
+
+    def note_retry(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+        """Note the arguments with which the task is retried."""
+        values = value_hashes(args, kwargs)
+        if changed := values - self._own:
+            self.retry_arguments = tuple(sorted(changed | values.intersection(self._workflow.retry_arguments)))

@@ -2,40 +2,105 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, is_dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import partial
 from hashlib import sha256
-from itertools import islice
+from itertools import chain, islice
 from pathlib import PurePath
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator
 
 MAX_ITEMS = 100
 _MAX_ARGUMENTS = 8
 _NAME_CHARS = 4
 _VALUE_CHARS = 6
+_CONTENT_CHARS = 12
+_MAX_PARTS = 200
 _MAX_DEPTH = 3
 _MAX_CHARS = 1_000
 _ID_NAMES = ("id", "_id", "pk")
+_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?")
 _AS_TEXT = (Decimal, UUID, date, PurePath, Enum)
+
+
+@dataclass(frozen=True, slots=True)
+class Arguments:
+    """The hashes of what a step is called with."""
+
+    values: str = ""
+    """See `hash_arguments`."""
+    keys: str = ""
+    """The same for the primary keys of the arguments that `values` omits."""
+    content: str = ""
+    """One hash of all that can be read. It may differ between correct runs, so only equality is evidence."""
+
+
+NO_ARGUMENTS = Arguments()
 
 
 def hash_arguments(function: object, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
     """Return a short entry for each argument, including those that the function is bound to."""
+    return _entries(_plain_values(_named(function, args, kwargs)))
+
+
+def read_arguments(
+    function: object, args: Sequence[object], kwargs: Mapping[str, object], *, splits_times: bool
+) -> Arguments:
+    """Return the hashes of a step's arguments.
+
+    With `splits_times`, the ISO timestamps in an argument get an entry of their own. They then tell the items of a
+    loop apart only if they differ between the items.
+    """
+    named = _named(function, args, kwargs)
+    plain = _plain_values(named)
+    others = {name: value for name, (value, _depth) in named.items() if name not in plain}
+    keys = {name: key for name, value in others.items() if (key := _primary_key(value)) is not None}
+    if splits_times:
+        plain = dict(chain.from_iterable(_with_times_apart(name, value) for name, value in plain.items()))
+    budget = iter(range(_MAX_PARTS))
+    content = [_content(value, budget) for value, _depth in named.values()]
+    return Arguments(_entries(plain), _entries(keys), _hash(content, _CONTENT_CHARS))
+
+
+def value_hashes(args: Sequence[object], kwargs: Mapping[str, object]) -> set[str]:
+    """Return the hashes that a task's arguments would have in the entries of a step, whatever their number."""
+    plain = (_plain(value, _MAX_DEPTH) for value in (*args, *kwargs.values()) if value is not None)
+    parts = (part for value in plain for part in (value, *dict(_with_times_apart("", value)).values()))
+    return {_hash(part, _VALUE_CHARS) for part in parts}
+
+
+def _named(function: object, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, tuple[object, int]]:
+    """Return each argument, with the depth to which it is compared."""
     values = {**{str(position): value for position, value in enumerate(args)}, **kwargs}
-    plain = {name: _plain(value, _MAX_DEPTH) for name, value in islice(values.items(), _MAX_ARGUMENTS)}
+    given = {name: (value, _MAX_DEPTH) for name, value in islice(values.items(), _MAX_ARGUMENTS)}
     # A step's function may fill a list of its closure, which then differs when the step is not run again.
-    bound = {f"bound {name}": _plain(value, 0) for name, value in _bound_values(function).items()}
-    known = [(name, value) for name, value in {**plain, **bound}.items() if value is not None]
-    return "".join(_hash(name, _NAME_CHARS) + _hash(value, _VALUE_CHARS) for name, value in known[:_MAX_ARGUMENTS])
+    return given | {f"bound {name}": (value, 0) for name, value in _bound_values(function).items()}
+
+
+def _plain_values(named: Mapping[str, tuple[object, int]]) -> dict[str, object]:
+    plain = ((name, _plain(value, depth)) for name, (value, depth) in named.items())
+    return dict(islice(((name, value) for name, value in plain if value is not None), _MAX_ARGUMENTS))
+
+
+def _with_times_apart(name: str, plain: object) -> list[tuple[str, object]]:
+    """The entries have new names, so that they are not compared with a hash of the whole argument."""
+    text = ascii(plain)
+    times = _TIMESTAMP.findall(text)
+    return [(f"times {name}", times), (f"rest {name}", _TIMESTAMP.sub("", text))] if times else [(name, plain)]
+
+
+def _entries(values: Mapping[str, object]) -> str:
+    return "".join(_hash(name, _NAME_CHARS) + _hash(value, _VALUE_CHARS) for name, value in values.items())
 
 
 def by_name(hashes: str) -> dict[str, str]:
@@ -87,6 +152,44 @@ def _of_record(value: Any, depth: int) -> object:
     if type(value) is not dict or depth == 0:
         return None
     return sorted(ascii([_plain(part, depth - 1) for part in item]) for item in islice(value.items(), MAX_ITEMS))
+
+
+def _primary_key(value: Any) -> object:
+    """Return the primary key of a Django or SQLAlchemy object, or the id of a row or a named tuple."""
+    kind = type(value)
+    attributes = _attributes(value)
+    if (field := getattr(getattr(kind, "_meta", None), "pk", None)) is not None:
+        parts = getattr(field, "fields", None) or [field]  # A composite key has several.
+        key = [_plain(attributes.get(getattr(part, "attname", "")), -1) for part in parts]
+        return None if None in key else key
+    if (state := attributes.get("_sa_instance_state")) is not None:
+        return _plain(getattr(state, "identity", None), 1)
+    if _is_row(kind):
+        return next((_plain(getattr(value, name), -1) for name in _ID_NAMES if name in value._fields), None)
+    return None
+
+
+def _is_row(kind: type) -> bool:
+    return issubclass(kind, Sequence) and hasattr(kind, "_fields")
+
+
+def _content(value: Any, budget: Iterator[int]) -> object:
+    """Return what a value holds, as far as the budget of parts lasts. This also reads dataclasses and models."""
+    kind = type(value)
+    if next(budget, None) is None:
+        return None
+    if kind in {float, datetime}:
+        return repr(value)
+    if is_dataclass(kind) or hasattr(kind, "__pydantic_fields__"):
+        names = getattr(kind, "__dataclass_fields__", None) or _attributes(value)
+        parts = [getattr(value, name, None) for name in names]
+    elif kind is dict:
+        parts = list(chain.from_iterable(islice(value.items(), MAX_ITEMS)))
+    elif kind in {list, tuple} or _is_row(kind):
+        parts = list(islice(value, MAX_ITEMS))
+    else:
+        return _primary_key(value) or _plain(value, 0)
+    return [_content(part, budget) for part in parts]
 
 
 def _attributes(value: object) -> Mapping[str, object]:

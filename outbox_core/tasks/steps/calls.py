@@ -32,7 +32,7 @@ from outbox_core.tasks.steps.values import encode_call_result
 from outbox_core.tasks.task import calling_task
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.workflows.steps import Caller, StoredStep, Workflow
@@ -92,14 +92,14 @@ def digests_of(signature: Any) -> tuple[str, ...]:
     return tuple(_digests(_without_chunks(signature)))
 
 
-def hash_signature(signature: object) -> str:
-    """Return `hash_arguments` for the tasks of a signature, or "" for anything else."""
+def signature_arguments(signature: object) -> tuple[Sequence[object], Mapping[str, object]]:
+    """Return the arguments by which the step of a signature is recognized. A canvas has a hash for each task."""
     if not isinstance(signature, Signature):
-        return ""
+        return (), {}
     if signature.subtask_type not in _CANVASES:
-        return hash_arguments(None, signature.args, signature.kwargs)
+        return signature.args, signature.kwargs
     tasks = islice(_tasks(signature), MAX_ITEMS)
-    return hash_arguments(None, [[hash_arguments(None, task["args"], task["kwargs"]) for task in tasks]], {})
+    return [[hash_arguments(None, task["args"], task["kwargs"]) for task in tasks]], {}
 
 
 def _digests(signature: Any) -> Iterator[str]:

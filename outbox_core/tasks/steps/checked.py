@@ -3,30 +3,34 @@
 from __future__ import annotations
 
 import math
+import sys
 from contextlib import suppress
+from dataclasses import replace
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.model.stored_queues import broker_queue
-from outbox_core.engine.workflows.paths import END, REPLACEMENT, PathChange, place_of_step
+from outbox_core.engine.workflows.paths import END, REPLACEMENT, PathChange, place_of_step, split_label
 from outbox_core.engine.workflows.steps import MAX_STEPS, StepKind
 from outbox_core.errors import AccessDeniedError, InvalidInputError, StrictModeError
 from outbox_core.tasks.current import current_step
-from outbox_core.tasks.steps.argument_changes import ArgumentChanges
+from outbox_core.tasks.steps.argument_changes import ArgumentChanges, MisplacedArguments
 from outbox_core.tasks.steps.log import WAITS, Suspension, is_same_kind
 from outbox_core.tasks.steps.numbers import OverlapError
-from outbox_core.tasks.steps.stored import StoredStepLog
+from outbox_core.tasks.steps.retrying import RetryingStepLog
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.steps.arguments import Arguments
 
 
-class CheckedStepLog(StoredStepLog):
+class CheckedStepLog(RetryingStepLog):
     """A failed check fails the task even if the task catches its error, which is kept in `refusal`."""
 
     def __init__(self, task: Any, run: ClaimedTask, is_leaving: Callable[[], bool], transaction: object) -> None:
@@ -34,7 +38,13 @@ class CheckedStepLog(StoredStepLog):
         self.refusal: InvalidInputError | None = None
         self._checks = run.runtime.checks
         self._held: PathChange | None = None
-        self._arguments = ArgumentChanges(self._workflow)
+        self._values = ArgumentChanges(self._workflow)
+        self._keys = ArgumentChanges(self._workflow)
+        self._misplaced = MisplacedArguments(self._workflow, task.request.args or (), task.request.kwargs or {})
+        self._loose_call = ""
+        """The first call, event or signal that the run has made outside its steps, until that has failed a check."""
+        self._has_failed_for_call = False
+        self.path.follows_no_call = self._checks.is_0_7
         self._repeatable: set[StepKey] = set()
         """The steps that could run again before the open wait, because they are in a parallel branch."""
         self._refused: dict[StepKey, InvalidInputError] = {}
@@ -45,11 +55,15 @@ class CheckedStepLog(StoredStepLog):
     def _is_strict(self) -> bool:
         return self._checks.refuses(Check.WORKFLOW_CHANGED, self.task.name)
 
-    def _check_step(self, name: str, number: int, kind: StepKind, arguments: str) -> None:
+    def _check_step(self, name: str, number: int, kind: StepKind, arguments: Arguments) -> None:
         if self.refusal is not None:
             raise self.refusal
+        if self._loose_call:
+            self._check_loose_call(name, kind)
         stored = self._steps.get((name, number))
         place = place_of_step(name, number)
+        if stored is None and kind is not StepKind.SLEEP:  # Another sleep may be the open one under a new name.
+            self._pass_sleep_if_over()
         if self.path.expected and self._leaves_path(stored, kind) and not self.path.may_repeat(place):
             self._leave_to_patched_worker()
             if self._is_strict:
@@ -58,11 +72,9 @@ class CheckedStepLog(StoredStepLog):
             self._leave_to_patched_worker()
         if self.path.expected and self._may_begin_new_step():
             self._repeatable.add((name, number))
-        is_moved = stored is not None and self.path.is_before_passed(self._positions.get(stored.key, MAX_STEPS))
-        if self._arguments.is_shifted(name, arguments, stored, is_moved=is_moved):
-            self._fail_arguments(name)
+        self._check_arguments((name, number), arguments, stored)
         if stored is None:
-            self._fail_arguments(self._arguments.take_shortened())
+            self._check_shortened_loops()
             self._check_handled(name, number)
 
     def _leaves_path(self, stored: StoredStep | None, kind: StepKind) -> bool:
@@ -74,6 +86,39 @@ class CheckedStepLog(StoredStepLog):
 
     def _may_begin_new_step(self, *, is_wait: bool = False) -> bool:
         return self.path.may_begin_new_step(self._numbers.branch(with_others=is_wait))
+
+    @property
+    def _may_omit_wait(self) -> bool:
+        """Whether a run that does not return to its open wait may go on, where that cannot skip an answer."""
+        return self._checks.is_0_7 and self._is_strict and self.stopped is None
+
+    def _is_sleep_over(self, step: StoredStep) -> bool:
+        return step.kind is StepKind.SLEEP and step.until is not None and step.until <= self.now()
+
+    def _pass_sleep_if_over(self) -> None:
+        """Let the run go past its open wait if that is a sleep which is over, and it has passed each finished step."""
+        if not self._may_omit_wait or self._may_begin_new_step():
+            return
+        step = self.path.expected_step()
+        if step is not None and self._is_sleep_over(step) and self.path.has_passed_finished_steps():
+            self._leave_to_patched_worker()
+            self._report(Check.STEP_NOT_REACHED, f"went on without its sleep {step.label!r}, which was over")
+            self.path.pass_expected()
+
+    def _end_path(self) -> None:
+        """Note that the task has returned. It may do so before its open wait, if that starts and abandons nothing."""
+        step = self.path.expected_step()
+        if step is None or not self._may_omit_wait:
+            self.leave_path(END)
+            return
+        request = self.task.request
+        has_followers = bool(request.callbacks or request.chain or request.chord or self.run.call.members)
+        has_unfinished_calls = step.kind is StepKind.CALL and not step.has_result
+        if has_unfinished_calls or (has_followers and not self._is_sleep_over(step)):
+            self.leave_path(END)
+            return
+        self._leave_to_patched_worker()
+        self._report(Check.STEP_NOT_REACHED, f"returned before its wait {step.label!r}")
 
     def leave_path(self, place: str) -> None:
         """Note that the run cannot return to its open wait after this place. Under `strict`, raises Suspension."""
@@ -107,8 +152,9 @@ class CheckedStepLog(StoredStepLog):
             raise self.refusal
         if self.stopped is not None:
             raise Suspension
+        self._pass_sleep_if_over()
         self.leave_path(REPLACEMENT)
-        self._fail_arguments(self._arguments.take_shortened())
+        self._check_shortened_loops()
         self._report_single_uses()
 
     def _report_departure(self, place: str, wait: str) -> None:
@@ -133,38 +179,84 @@ class CheckedStepLog(StoredStepLog):
             raise refusal
         return super().with_value(step, value)
 
-    def _fail_arguments(self, name: str) -> None:
+    def _check_arguments(self, key: StepKey, arguments: Arguments, stored: StoredStep | None) -> None:
+        name, _number = key
+        is_moved = stored is not None and self.path.is_before_passed(self._positions.get(key, MAX_STEPS))
+        stored_values, stored_keys = (stored.arguments, stored.argument_keys) if stored else ("", "")
+        has_other_value = self._values.is_shifted(name, arguments.values, stored_values, is_moved=is_moved)
+        has_other_key = self._keys.is_shifted(name, arguments.keys, stored_keys, is_moved=is_moved)
+        is_misplaced = self._misplaced.is_misplaced(key, arguments, stored)
+        if has_other_value or has_other_key or is_misplaced:
+            self._fail_arguments(name, is_new=not has_other_value)
+
+    def _check_shortened_loops(self) -> None:
+        self._fail_arguments(self._values.take_shortened(), is_new=False)
+        self._fail_arguments(self._keys.take_shortened(), is_new=True)
+
+    def _fail_arguments(self, name: str, *, is_new: bool) -> None:
         if name:
-            self._fail(
-                Check.STEP_ARGUMENTS_CHANGED,
-                f"step {name!r} has a stored result, but is now called with different arguments",
-            )
+            detail = f"step {name!r} has a stored result, but is now called with different arguments"
+            self._fail(Check.STEP_ARGUMENTS_CHANGED, detail, is_new=is_new)
+
+    def note_retry(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+        """Note the arguments with which the task is retried."""
+        self._misplaced.note_retry(args, kwargs)
 
     def _check_handled(self, name: str, number: int) -> None:
         failed = self._set_aside.get((name, number))
-        if failed is not None and failed.handled_by:
-            detail = f"step {failed.label!r} is retried, although step {failed.handled_by!r} has handled its failure"
+        if failed is None or not failed.handled_by:
+            return
+        stored = [step for _at, step in sorted(self._workflow.steps.items())]
+        later = dropwhile(lambda step: step.label != failed.handled_by, stored)
+        handlers = [step.label for step in later if step.in_handler and step.value] or [failed.handled_by]
+        if harmful := [label for label in handlers if not self._is_harmless(split_label(label)[0])]:
+            detail = f"step {failed.label!r} is retried, although step {harmful[0]!r} has handled its failure"
             self._fail(Check.HANDLED_STEP_RETRIED, detail)
+
+    # Calls and writes outside steps
 
     def check_call(self, what: str, *, has_id: bool) -> None:
         """Check a call, event or signal that the task makes outside its steps. One with an id is not repeated."""
         if self.stopped is not None:
             self._fail(Check.CALL_WHILE_SUSPENDING, f"{what} is made while the run ends in order to wait")
-        elif not has_id and not self._may_begin_new_step():
-            self._fail(Check.CALL_OUTSIDE_STEP, f"{what} is made outside a step, before the wait from which it resumes")
+        elif not has_id:
+            if self.path.expected and self.path.expected.follows_no_call:  # So this one came after the wait.
+                self._pass_sleep_if_over()
+            if not self._may_begin_new_step():
+                self._fail_for_call(f"{what} is made outside a step, before the wait from which it resumes")
+
+    def note_loose_call(self, what: str) -> None:
+        """Note a call, event or signal outside the steps. If a step follows it, a later run could repeat it."""
+        self.path.follows_no_call = False
+        if not self._has_failed_for_call:
+            self._loose_call = self._loose_call or what
+
+    def _check_loose_call(self, name: str, kind: StepKind) -> None:
+        """Work in an exception handler is not refused, because it may be a refund."""
+        detail = f"{self._loose_call} is made outside a step, before step {name!r}"
+        if sys.exception() is not None and kind not in {StepKind.SLEEP, StepKind.WAIT_FOR}:
+            self._report(Check.CALL_OUTSIDE_STEP, f"has a mistake: {detail}")
+        else:
+            self._fail_for_call(detail, is_new=True)
+
+    def _fail_for_call(self, detail: str, *, is_new: bool = False) -> None:
+        self._loose_call = ""
+        self._has_failed_for_call = True
+        self._fail(Check.CALL_OUTSIDE_STEP, detail, is_new=is_new)
 
     def check_write(self, what: str) -> None:
         """Check a write that no earlier run has made, as a step that is not stored is checked."""
         self.check_call(what, has_id=True)
+        self._pass_sleep_if_over()
         is_expected = self.path.may_repeat(what) or self._may_begin_new_step()
         if self._is_strict and not is_expected:
             self.leave_path(what)
         self.path.note_unrecorded(what)
 
-    def _fail(self, check: Check, detail: str) -> None:
+    def _fail(self, check: Check, detail: str, *, is_new: bool = False) -> None:
         name = self.task.name
         try:
-            self._checks.fail(check, name, f"task {name}: {detail}", example=self.run.effect.task_id)
+            self._checks.fail(check, name, f"task {name}: {detail}", example=self.run.effect.task_id, is_new=is_new)
         except StrictModeError as error:
             if self.stopped is None or self._is_waiting:  # Any other stop is not the task's doing.
                 self.refusal = self.refusal or error
@@ -185,8 +277,8 @@ class CheckedStepLog(StoredStepLog):
             self.require_awaited(ended=True)
         if has_returned:
             with suppress(Suspension, StrictModeError):
-                self.leave_path(END)
-                self._fail_arguments(self._arguments.take_shortened())
+                self._end_path()
+                self._check_shortened_loops()
         if isinstance(error, OverlapError):
             raise error
         if error is not None and self.stopped is None:
@@ -196,7 +288,7 @@ class CheckedStepLog(StoredStepLog):
             self.path.note_failed_branch()
         has_succeeded = has_returned and self.stopped is None and self.refusal is None
         is_complete = has_succeeded or (self._is_waiting and self.refusal is None)
-        self.run.change_path(self._held or self.path.change_at_end(is_complete=is_complete))
+        self.run.change_path(self._held or self._with_loops(self.path.change_at_end(is_complete=is_complete)))
         if self.refusal is not None:
             raise self.refusal
         if is_complete and (left := self.path.left_behind()):
@@ -204,8 +296,24 @@ class CheckedStepLog(StoredStepLog):
         if has_succeeded:
             self._report_single_uses()
 
+    def _with_loops(self, change: PathChange) -> PathChange:
+        """Add what the next run needs in order to notice misplaced arguments."""
+        unfinished = self._misplaced.unfinished_items({*self._steps, *self._calls_at_end()})
+        return replace(change, unfinished_items=unfinished, retry_arguments=self._misplaced.retry_arguments)
+
+    def _calls_at_end(self) -> list[StepKey]:
+        """Return the step that is stored with the run's outcome, if there is one."""
+        new_step = self.stopped.wait.new_step if isinstance(self.stopped, Suspended) else None
+        return [new_step[1].key] if new_step else []
+
+    def done_after(self, error: BaseException) -> tuple[str, ...]:
+        """Also name the check that has refused a call outside a step, because a retry repeats that call."""
+        check = Check.CALL_OUTSIDE_STEP
+        is_refused = self._has_failed_for_call and self._checks.refuses(check, self.task.name, is_new=True)
+        return (check.id, *super().done_after(error)) if is_refused else super().done_after(error)
+
     def _report_single_uses(self) -> None:
-        if names := self._arguments.single_uses():
+        if names := self._values.single_uses() or self._keys.single_uses():
             what = f"called step {names[0]!r} with new arguments, and got the result that was stored for the old ones"
             self._report(Check.RESULT_OF_OTHER_ARGUMENTS, what)
 

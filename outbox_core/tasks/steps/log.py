@@ -16,6 +16,7 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.display import hidden_in_step
 from outbox_core.tasks.sending.block import current_batch
+from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments
 from outbox_core.tasks.steps.errors import decode_error, encode_error
 from outbox_core.tasks.steps.numbers import OverlapError, StepNumbers
 from outbox_core.tasks.steps.values import decode_value, encode_value
@@ -60,11 +61,26 @@ class StepLog:
         self._raised: list[StoredStep] = []
         self._caught: list[StoredStep] = []
         self._closed = False
+        self._passed_at: datetime | None = None
+        self.started_at = datetime.now(UTC)
         self._lock = threading.Condition()
 
     def now(self) -> datetime:
         """Return the time."""
         return datetime.now(UTC)
+
+    def time_reached(self) -> datetime:
+        """Return when the last step that this run has passed ended, or else when the call first started."""
+        with self._lock:
+            if current_step.get() is None and not self._numbers.branch(with_others=False).is_body:
+                raise InvalidInputError(
+                    "step.now() would differ between the runs of a parallel branch; call it before starting the branch"
+                )
+            moment = self._passed_at or self._first_run_at()
+        return moment.replace(microsecond=moment.microsecond // 1_000 * 1_000)  # As it is stored.
+
+    def _first_run_at(self) -> datetime:
+        return self.started_at
 
     # Beginning and ending
 
@@ -87,7 +103,9 @@ class StepLog:
             raise InvalidInputError(f"{what} cannot be inside step {outer[1].label!r}; call it from the task")
 
     @contextmanager
-    def entered(self, name: str, number: int, kind: StepKind, arguments: str = "") -> Iterator[StoredStep]:
+    def entered(
+        self, name: str, number: int, kind: StepKind, arguments: Arguments = NO_ARGUMENTS
+    ) -> Iterator[StoredStep]:
         """Yield the stored step, or a new one. The run does not end before the block does. No I/O."""
         with self._lock:
             if self._closed:
@@ -99,18 +117,20 @@ class StepLog:
         try:
             yield step
         except BaseException as error:
-            if any(failure is error for failure, _step in self._failures):
-                self._note_ended(step)
+            if failed := next((one for failure, one in self._failures if failure is error), None):
+                self._note_ended(failed)
             else:
                 self._note_interrupted(step)
             raise
         else:
-            self._note_ended(step)
+            self._note_ended(self._steps.get(step.key, step))
         finally:
             self._leave(kind)
 
     def _note_ended(self, step: StoredStep) -> None:
         """Note that a step has given its value or its error to the task."""
+        with self._lock:
+            self._passed_at = max(self._passed_at or step.ended_at, step.ended_at)
 
     def _note_interrupted(self, step: StoredStep) -> None:
         """Note that a step was cancelled, refused or suspended."""
@@ -132,7 +152,7 @@ class StepLog:
             self._closed = True
             self._lock.wait_for(lambda: not self.in_progress)
 
-    def _begin(self, name: str, number: int, kind: StepKind, arguments: str) -> StoredStep:
+    def _begin(self, name: str, number: int, kind: StepKind, arguments: Arguments) -> StoredStep:
         self.require_awaited(ended=False)
         self._caught += self._raised
         self._raised.clear()
@@ -142,7 +162,8 @@ class StepLog:
         step = self._steps.get((name, number))
         if step is None:
             now = self.now()
-            new = StoredStep(name=name, number=number, kind=kind, at=now, began=now, arguments=arguments)
+            new = StoredStep(name=name, number=number, kind=kind, at=now, began=now)
+            new = replace(new, arguments=arguments.values, argument_keys=arguments.keys)
             return new if sys.exception() is None else replace(new, in_handler=True)
         if not is_same_kind(step.kind, kind):
             raise InvalidInputError(f"step {step.label!r} was stored by {step.kind}, not {kind}; give it a new name")
@@ -190,9 +211,9 @@ class StepLog:
             self._raised.append(step)
         raise error
 
-    def take_errors(self) -> list[Exception]:
+    def take_errors(self) -> list[BaseException]:
         """Return and forget the exceptions that the steps have raised. Call it when the run has ended."""
-        errors = [error for error, _step in self._failures]
+        errors: list[BaseException] = [error for error, _step in self._failures]
         self._failures.clear()
         return errors
 

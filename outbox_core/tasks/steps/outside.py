@@ -25,11 +25,19 @@ def check_outside_step(what: str, *, has_id: bool) -> None:
     """
     if attempt := _attempt_outside_steps():
         attempt.check_call(what, has_id=has_id)
+        attempt.note_loose_call(what)
 
 
 def should_send(what: str, *, has_id: bool) -> bool:
     """Call `check_outside_step`, and return False if a replay discards this."""
     check_outside_step(what, has_id=has_id)
+    return not is_replaying()
+
+
+def should_revoke() -> bool:
+    """Like `should_send`, for a revocation, which a later run may repeat without harm."""
+    if attempt := _attempt_outside_steps():
+        attempt.check_call("a revocation", has_id=True)
     return not is_replaying()
 
 

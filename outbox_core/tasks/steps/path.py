@@ -10,6 +10,7 @@ from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.workflows.paths import OpenWait, Patch, PathChange
 from outbox_core.engine.workflows.steps import MAX_STEPS, Wait, Workflow, wait_target
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.steps.log import WAITS
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -39,6 +40,17 @@ class RunPath:
         self._is_wait_stored = workflow.open_wait is not None
         self._waiting: tuple[StoredStep, Branch] | None = None
         self._has_other_branches = False
+        self._first_run_at: datetime | None = None
+        self.follows_no_call = False
+        """The value of `OpenWait.follows_no_call` for a wait that begins now."""
+
+    def first_run_at(self, started_at: datetime) -> datetime:
+        """Return when the call first started, and have that stored with the next write. This run has `started_at`."""
+        if self._workflow.first_run_at is not None:
+            return self._workflow.first_run_at
+        steps = (*self._workflow.steps.values(), *self._workflow.set_aside)
+        self._first_run_at = min((step.began or step.at for step in steps), default=started_at)
+        return self._first_run_at
 
     # Steps
 
@@ -56,6 +68,22 @@ class RunPath:
         if wait is None:
             return True
         return wait.beside_branches and (not branch.is_body or (wait.in_branch and branch.has_others))
+
+    def expected_step(self) -> StoredStep | None:
+        """Return the step of the open wait, if the run has not returned to it."""
+        if self.expected is None:
+            return None
+        steps = self._workflow.steps.values()
+        return next((step for step in steps if step.kind in WAITS and self.is_expected(*step.key)), None)
+
+    def has_passed_finished_steps(self) -> bool:
+        """Return whether the run has reached each step with a result, except those that the last run missed too."""
+        positions = set(self._unreached_positions()).difference(self._workflow.unreached)
+        return not any(self._workflow.steps[at].has_result for at in positions)
+
+    def pass_expected(self) -> None:
+        """Continue as though the run had returned to its open wait."""
+        self.expected = None
 
     def may_repeat(self, place: str) -> bool:
         """Return whether the suspended run had reached a place too, without leaving a record."""
@@ -193,7 +221,8 @@ class RunPath:
         is_waiting = self._waiting is not None and not (ended and ended.key == self._waiting[0].key)
         patches = [Patch(name, is_new) for name, is_new in self._asked.items() if name not in self._stored_patches]
         has_passed = self.expected is None and not is_waiting
-        return PathChange(closes_wait=self._is_wait_stored and has_passed, patches=tuple(patches))
+        closes_wait = self._is_wait_stored and has_passed
+        return PathChange(closes_wait=closes_wait, patches=tuple(patches), first_run_at=self._first_run_at)
 
     def _open_wait(self) -> OpenWait | None:
         if self._waiting is None:
@@ -208,6 +237,7 @@ class RunPath:
             patches=tuple(self._asked),
             worker=self._worker if any(self._asked.values()) else "",
             unrecorded=tuple(self._unrecorded)[-_MAX_UNRECORDED:],
+            follows_no_call=self.follows_no_call,
         )
 
 

@@ -36,6 +36,7 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks import framework
 from outbox_core.tasks.steps.call_retries import restart_call
 from outbox_core.tasks.steps.calls import build_call, is_empty, start_call
+from outbox_core.tasks.steps.causes import errors_in
 from outbox_core.tasks.steps.log import WAITS, StepLog, Suspension
 from outbox_core.tasks.steps.path import RunPath
 from outbox_core.tasks.steps.signalling import undelivered_signals
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import StepKey
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.steps.arguments import Arguments
 
 _T = TypeVar("_T")
 
@@ -87,7 +89,10 @@ class StoredStepLog(StepLog):
         """Estimate the server time."""
         return self.run.now()
 
-    def _begin(self, name: str, number: int, kind: StepKind, arguments: str) -> StoredStep:
+    def _first_run_at(self) -> datetime:
+        return self.path.first_run_at(self.started_at)
+
+    def _begin(self, name: str, number: int, kind: StepKind, arguments: Arguments) -> StoredStep:
         """Also end a run that has stopped, in case the task caught the suspension."""
         branch = self._numbers.branch(with_others=kind in WAITS)
         self.path.note_branch(branch)
@@ -103,14 +108,15 @@ class StoredStepLog(StepLog):
         self.path.note_begun(step)
         if kind in WAITS:
             self.path.note_waiting(step, branch, beside_steps=any(self.in_progress))
-        for failed in self._causes(sys.exception(), set()):
+        for failed in self._causes(sys.exception()):
             self._handlers[failed.key].append(step.key)
         return step
 
-    def _check_step(self, name: str, number: int, kind: StepKind, arguments: str) -> None:
+    def _check_step(self, name: str, number: int, kind: StepKind, arguments: Arguments) -> None:
         """Raise if a step must not begin."""
 
     def _note_ended(self, step: StoredStep) -> None:
+        super()._note_ended(step)
         with self._lock:
             if step.kind in WAITS:
                 self.path.note_passed()
@@ -255,7 +261,7 @@ class StoredStepLog(StepLog):
 
         Those are the failures that no step followed, and those that the task raised again, wrapped or retried for.
         """
-        causes = list(self._causes(ending, set()))
+        causes = list(self._causes(ending))
         failed = [step for step in dict.fromkeys([*self._raised, *causes]) if self.is_stored(step)]
         if among is not None:
             failed = [step for step in failed if step.key in among]
@@ -279,19 +285,12 @@ class StoredStepLog(StepLog):
 
     def step_that_raised(self, error: BaseException) -> str:
         """Return the label of the step whose failure an exception stands for, or ""."""
-        return next((step.label for step in self._causes(error, set())), "")
+        return next((step.label for step in self._causes(error)), "")
 
-    def _causes(self, error: object, seen: set[int]) -> Iterator[StoredStep]:
-        """Yield the failed steps that an exception stands for. What preceded one of them has been handled."""
-        if not isinstance(error, BaseException) or id(error) in seen:
-            return
-        seen.add(id(error))
-        if own := [step for failure, step in self._failures if failure is error]:
-            yield from own
-            return
-        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-        for inner in (error.__cause__, error.__context__, *members, *error.args, *vars(error).values()):
-            yield from self._causes(inner, seen)
+    def _causes(self, error: object) -> Iterator[StoredStep]:
+        """Yield the failed steps that an exception stands for."""
+        for inner in errors_in(error, self._failures):
+            yield from (step for failure, step in self._failures if failure is inner)
 
     def _write(
         self,

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
+
+from celery.result import ResultBase, result_from_tuple
 
 from outbox_core.common.limits import Limits
 from outbox_core.errors import InvalidInputError
@@ -13,12 +16,22 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import StoredStep
 
 
+_RESULT = "__celery_result__"
+_HAS_RESULTS = "has_results"
+
+
 def encode_value(app: Any, serializer: str, step: StoredStep, value: object) -> str:
     """Encode a step's value as the task's arguments are. Raises InvalidInputError."""
     max_bytes = (app.outbox.runtime.limits if hasattr(app, "outbox") else Limits()).max_event_bytes
     try:
         require_shallow([value])
-        return encode_message({"args": [value], "kwargs": {}}, serializer, max_bytes, what="its result")
+        try:
+            return encode_message({"args": [value], "kwargs": {}}, serializer, max_bytes, what="its result")
+        except InvalidInputError:
+            with suppress(RecursionError):  # A value that contains itself fails again below.
+                value = _without_results(value)
+            message = {"args": [value], "kwargs": {_HAS_RESULTS: True}}
+            return encode_message(message, serializer, max_bytes, what="its result")
     except InvalidInputError as error:
         raise InvalidInputError(f"step {step.label!r}: {error}") from None
 
@@ -35,4 +48,25 @@ def encode_call_result(app: Any, serializer: str, step: StoredStep, value: objec
 
 def decode_value(app: Any, serializer: str, text: str) -> Any:
     """Decode a step's value."""
-    return decode_message(text, app, serializer)["args"][0]
+    message = decode_message(text, app, serializer)
+    value = message["args"][0]
+    return _with_results(app, value) if message["kwargs"].get(_HAS_RESULTS) else value
+
+
+def _without_results(value: Any) -> Any:
+    """Replace each `AsyncResult` or `GroupResult` in a value by its ids."""
+    if isinstance(value, ResultBase):
+        return {_RESULT: value.as_tuple()}
+    if isinstance(value, dict):
+        return {key: _without_results(item) for key, item in value.items()}
+    return list(map(_without_results, value)) if isinstance(value, list | tuple) else value
+
+
+def _with_results(app: Any, value: Any) -> Any:
+    if isinstance(value, list):
+        return [_with_results(app, item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    if value.keys() == {_RESULT}:
+        return result_from_tuple(value[_RESULT], app)
+    return {key: _with_results(app, item) for key, item in value.items()}

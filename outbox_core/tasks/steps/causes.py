@@ -1,0 +1,78 @@
+"""Find the errors that an exception stands for, and the steps that began after them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from outbox_core.engine.workflows.steps import StepKey, StoredStep
+    from outbox_core.tasks.steps.numbers import Branch
+
+    Failures = Sequence[tuple[Exception, StoredStep]]
+    """The errors of a run's steps, in the order in which they were raised."""
+
+
+def errors_in(error: object, failures: Failures, seen: set[int] | None = None) -> Iterator[BaseException]:
+    """Yield an exception and those that it wraps. What preceded the failure of a step has been handled."""
+    seen = set() if seen is None else seen
+    if not isinstance(error, BaseException) or id(error) in seen:
+        return
+    seen.add(id(error))
+    yield error
+    if any(failure is error for failure, _step in failures):
+        return
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    for inner in (error.__cause__, error.__context__, *members, *error.args, *vars(error).values()):
+        yield from errors_in(inner, failures, seen)
+
+
+@dataclass(frozen=True, slots=True)
+class _Beginning:
+    """The branch that began a step, the exception that it was handling, and how many steps had failed by then."""
+
+    branch: Branch
+    handled: BaseException | None
+    failures: int
+
+
+class StepsAfterErrors:
+    """The steps of one run, in the order in which they began."""
+
+    def __init__(self, failures: Failures) -> None:
+        self._failures = failures
+        self._begun: dict[StepKey, _Beginning] = {}
+
+    def note_begun(self, key: StepKey, branch: Branch, handled: BaseException | None) -> None:
+        """Note that the run has reached a step."""
+        self._begun[key] = _Beginning(branch, handled, len(self._failures))
+
+    def begun_after(self, ending: BaseException) -> list[StepKey]:
+        """Return the steps that began after one of the errors that an exception stands for.
+
+        The later steps of a parallel branch that was already in progress are left out, because they do not respond
+        to the error.
+        """
+        errors = {id(error) for error in errors_in(ending, self._failures)}
+        failed = {at: step.key for at, (error, step) in enumerate(self._failures) if id(error) in errors}
+        first_failure = min(failed, default=len(self._failures))
+        failed_runners = {self._begun[key].branch.runner for key in failed.values() if key in self._begun}
+        bystanders = set()
+        after: list[StepKey] = []
+        for key, begun in self._begun.items():
+            runner = begun.branch.runner
+            is_handler = any(id(error) in errors for error in errors_in(begun.handled, self._failures))
+            is_later = bool(after) or begun.failures > first_failure
+            if is_handler or (is_later and runner not in bystanders):
+                after.append(key)
+            elif not begun.branch.is_body and runner not in failed_runners:
+                bystanders.add(runner)
+        return after
+
+    def take_errors(self) -> list[BaseException]:
+        """Return and forget the exceptions that were being handled."""
+        errors = [begun.handled for begun in self._begun.values() if begun.handled is not None]
+        self._begun.clear()
+        return errors
