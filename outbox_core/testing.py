@@ -14,6 +14,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakSet
 
+from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.engine.keys.staged import RELAY
@@ -27,12 +28,12 @@ from outbox_core.events.model import Event
 from outbox_core.handlers import import_from_here, load_bots
 from outbox_core.local import LocalOutbox
 from outbox_core.settings import load_settings
-from outbox_core.stores.memory.clock import MemoryClock
 from outbox_core.tasks.periodic.syncing import EntrySync
+from outbox_core.testing_clock import KitClock
 from outbox_core.testing_sql import KitCalls
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.common.limits import Limits
     from outbox_core.events.append import Appended
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from outbox_core.local import BotsGiven, ProjectorsGiven
     from outbox_core.operations.backfill.report import BackfillReport
     from outbox_core.tasks.running.lifespan import Factory
+    from outbox_core.testing_faults import Round
 
 _START = datetime(2030, 1, 1, tzinfo=UTC)
 _PAGE = 1_000
@@ -122,9 +124,13 @@ class OutboxTest:
     a call with a PyMongo session, which stays in memory. `lifespan` replaces that of `install` in the block.
 
     `tenant` is the tenant of the kit's own `publish` and `subscribe`.
+
+    The kit's clock begins at `start`. With `real_clock=True`, `datetime.now()` and `time.time()` show that clock in the
+    block, which needs the extra `testing`. That is the default for an app with `strict="0.7"`, unless the test already
+    controls the time with freezegun or time-machine.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - each is an optional keyword
         self,
         *,
         bots: BotsGiven | None = None,
@@ -134,6 +140,7 @@ class OutboxTest:
         start: datetime = _START,
         app: Any = None,  # noqa: ANN401 - a Celery app
         lifespan: Factory | None = None,
+        real_clock: bool | None = None,
     ) -> None:
         if app is None and lifespan is not None:
             raise ConfigurationError("OutboxTest: lifespan= needs app=")
@@ -147,7 +154,9 @@ class OutboxTest:
         self._lifespan = lifespan
         self.tenant = tenant
         self._also_listed = [DEFAULT_TENANT] if tenant == "test" else []
-        self._clock = MemoryClock(start, frozen=True)
+        self._clock = KitClock(start)
+        self._real_clock = real_clock
+        self._round: Round | None = None
         self.outbox = LocalOutbox(
             bots=bots,
             projectors=projectors,
@@ -161,8 +170,46 @@ class OutboxTest:
         self.outbox.test_calls = self._sql
         self.outbox.before_draining = self._declare
 
+    @classmethod
+    def with_faults(cls, *, app: Any, **options: Any) -> Iterator[Self]:  # noqa: ANN401 - as OutboxTest
+        """Yield a kit that runs a scenario undisturbed, and then a new kit for each fault of each step that it ran.
+
+        Put the whole scenario, with its assertions, in a `with test:` block inside the loop. A step has two faults:
+        it fails once, if `autoretry_for` would retry it, and the worker is lost after the step is stored. Neither takes
+        any time or uses up a retry. An exception that leaves the block gets a note that names the fault.
+
+        `options` are the other arguments of `OutboxTest`.
+        """
+        from outbox_core.testing_faults import rounds  # noqa: PLC0415 - tests of bots need no Celery
+
+        if app is None:
+            raise ConfigurationError("with_faults: app= must be a Celery app, because only tasks have steps")
+        for current in rounds():
+            test = cls(app=app, **options)
+            test._round = current
+            yield test
+            current.finish()
+
+    @property
+    def fault(self) -> str:
+        """A description of the fault that `with_faults` injects in this kit, or "" if there is none."""
+        return str(self._round.fault) if self._round and self._round.fault else ""
+
     def __enter__(self) -> Self:
+        try:
+            self._redirect()
+        except BaseException:
+            self._redirections.close()
+            raise
+        return self
+
+    def _redirect(self) -> None:
+        follows_clock = checks_of(self._app).is_0_7 if self._real_clock is None else self._real_clock
+        if follows_clock:
+            self._redirections.enter_context(self._clock.followed(is_explicit=self._real_clock is not None))
         if (app := self._app) is not None:
+            if self._round is not None:
+                self._redirections.enter_context(self._round.applied(app.outbox_installation.tasks))
             lifespan = app.outbox_installation.tasks.lifespan
             if self._lifespan is not None:
                 self._redirections.enter_context(lifespan.replaced(self._lifespan, app))
@@ -175,7 +222,6 @@ class OutboxTest:
             self._add_entries(app)
             self._declare()
         self._redirections.enter_context(self._sql.watching())
-        return self
 
     def _add_entries(self, app: Any) -> None:  # noqa: ANN401 - a Celery app
         if app.outbox_installation.is_periodic:
@@ -191,6 +237,9 @@ class OutboxTest:
             self.outbox.declare_subscriptions()
 
     def __exit__(self, *exc: object) -> None:
+        error = exc[1] if exc else None
+        if self.fault and isinstance(error, BaseException):
+            error.add_note(f"The fault in this test: {self.fault}")
         self._redirections.close()
 
     # Actions
@@ -233,6 +282,8 @@ class OutboxTest:
         loop, such as a subscriber that triggers itself. If the app's lifespan or a `follow_events` function fails,
         raises its exception.
         """
+        if self._round is not None:
+            self._round.require_entered()
         before = {one.effect_id: one.claims for one in self._stored_effects()}
         self._sql.settle_all()
         ran = self._snapshots([one for one in self._stored_effects() if one.claims > before.get(one.effect_id, 0)])
@@ -268,18 +319,24 @@ class OutboxTest:
             self.advance(max(due - self.now, timedelta(0)))
 
     def run_for(self, duration: Duration) -> list[Ran]:
-        """Advance the clock by `duration`, running each call and schedule on time. Returns the attempted calls."""
+        """Advance the clock by `duration`, running each call and schedule on time. Returns the attempted calls.
+
+        A worker tries a held call every minute. Here, after its first try, the clock no longer stops for it.
+        """
         attempted: dict[str, Ran] = {}
         end = self.now + as_duration(duration, "duration")
         while True:
             attempted |= {effect.effect_id: effect for effect in self.drain_and_run_all()}
             if self.now >= end:
                 return list(attempted.values())
-            times = [*self._due_times(), *self._permit_times(), *self._occurrences(), *self._pause_ends()]
+            due_times = self._due_times(unless_held=attempted)
+            times = [*due_times, *self._permit_times(), *self._occurrences(), *self._pause_ends()]
             self.advance(min([end, *(at for at in times if at > self.now)]) - self.now)
 
-    def _due_times(self) -> list[datetime]:
-        return [*(due for one in self._stored_effects() if (due := _due(one))), *self._observer_retries()]
+    def _due_times(self, unless_held: Container[str] = ()) -> list[datetime]:
+        """Return when calls and observers are due, without the held calls whose ids are in `unless_held`."""
+        effects = [one for one in self._stored_effects() if not (one.effect_id in unless_held and _is_held(one))]
+        return [*(due for one in effects if (due := _due(one))), *self._observer_retries()]
 
     def _observer_retries(self) -> list[datetime]:
         automatic = {observer.consumer_id for observer in self.outbox.runtime.observers if observer.all_tenants}
@@ -383,8 +440,7 @@ class OutboxTest:
 
     def _require_none_held(self) -> None:
         for task in self._stored_effects():
-            wait = task.open_wait
-            if task.is_suspended and wait and wait.held_at:
+            if _is_held(task) and (wait := task.open_wait):
                 raise AssertionError(f"{task.name} is held: it reached {wait.held_at} before its wait {wait.label!r}")
 
     def _assert_count(self, target: str | NamedTask, what: str, found: Sequence[Ran], times: int) -> None:
@@ -453,6 +509,10 @@ def _duration(given: Duration, name: str) -> timedelta:
     if is_negative:
         raise ValueError(f"{name}: the clock only moves forward; got {given}")
     return given if isinstance(given, timedelta) else as_duration(given, name)
+
+
+def _is_held(effect: StoredEffect) -> bool:
+    return bool(effect.is_suspended and effect.open_wait and effect.open_wait.held_at)
 
 
 def _due(effect: StoredEffect) -> datetime | None:

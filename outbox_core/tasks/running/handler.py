@@ -221,7 +221,8 @@ class Handler:
             request.update(exchange.headers)
         request = self._with_reprs(request)
         self._report_skipped(run, request)
-        attempt = Attempt(self.task, run, self._worker)
+        new_attempt = self._worker.new_attempt or Attempt
+        attempt: Attempt = new_attempt(self.task, run, self._worker)
         if held := attempt.held_without_steps():
             return held
         if run.call.debounce_key and run.effect.claims > 1:

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import mmap
 import socket
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.checks import Checks
 from outbox_core.tasks.running.lifespan import Lifespan
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 class WorkerState:
@@ -18,6 +22,8 @@ class WorkerState:
         self.lifespan = Lifespan()
         self.checks = Checks()
         self.has_other_workers = False
+        self.new_attempt: Callable[..., Any] | None = None
+        """Replaces the class `Attempt` while the test kit injects faults."""
         self._leaving: mmap.mmap | None = None
 
     def share_shutdown(self) -> None:

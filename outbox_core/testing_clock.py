@@ -1,0 +1,85 @@
+"""The test kit's clock, which `datetime.now()` and `time.time()` can follow."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import warnings
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from typing import TYPE_CHECKING, ClassVar
+
+from outbox_core.errors import ConfigurationError, OutboxWarning
+from outbox_core.stores.memory.clock import MemoryClock
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from datetime import datetime, timedelta
+
+    from time_machine import Traveller
+
+
+class KitClock(MemoryClock):
+    """A frozen clock. Monotonic time never follows it, so sleeps and timeouts of threads and asyncio still end."""
+
+    _followed: ClassVar[list[Traveller]] = []
+    """The travels that kits have started, which tells an enclosing kit from a test's own use of time-machine."""
+
+    def __init__(self, start: datetime) -> None:
+        super().__init__(start, frozen=True)
+        self._traveller: Traveller | None = None
+        self._moving = threading.Lock()
+
+    def advance(self, delta: timedelta) -> None:
+        """Also move the process's clock, if it follows this one."""
+        with self._moving:
+            super().advance(delta)
+            if self._traveller is not None:
+                self._traveller.move_to(self._destination())
+
+    def _destination(self) -> str:
+        """Return the time as text. Given a datetime, time-machine would also change the process's time zone."""
+        return self.now().isoformat()
+
+    @contextmanager
+    def followed(self, *, is_explicit: bool) -> Iterator[None]:
+        """Make the process's clock follow this one in the block.
+
+        A test that already controls the time keeps that control, unless it has passed `real_clock=True` explicitly.
+        """
+        with ExitStack() as stack:
+            if traveller := self._start_travel(stack, is_explicit=is_explicit):
+                self._followed.append(traveller)
+                stack.callback(self._followed.remove, traveller)
+                stack.callback(setattr, self, "_traveller", self._traveller)
+                self._traveller = traveller
+            yield
+
+    def _start_travel(self, stack: ExitStack, *, is_explicit: bool) -> Traveller | None:
+        try:
+            import time_machine  # noqa: PLC0415 - it is an extra
+        except ImportError:
+            _report_missing_library()
+            return None
+        is_test_travelling = time_machine.escape_hatch.is_travelling() and not self._followed
+        if is_test_travelling and not is_explicit:
+            return None
+        try:
+            return stack.enter_context(time_machine.travel(self._destination(), tick=False))
+        except RuntimeError as error:  # freezegun is active.
+            if is_explicit:
+                raise ConfigurationError(f"OutboxTest: cannot use real_clock=True, because {error}") from error
+            return None
+
+
+@cache
+def _report_missing_library() -> None:
+    """Warn once. The test continues even if warnings are errors."""
+    message = (
+        "OutboxTest: datetime.now() and time.time() do not follow the kit's clock, because time-machine is missing; "
+        "install effect-outbox[testing], or pass real_clock=False"
+    )
+    try:
+        warnings.warn(message, OutboxWarning, stacklevel=1)
+    except OutboxWarning:
+        logging.getLogger("outbox.testing").warning(message)

@@ -1,0 +1,206 @@
+"""The faults of `OutboxTest.with_faults`. To add a kind of fault, add it to `_KINDS`."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import warnings
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, cast
+
+from celery.exceptions import TaskPredicate
+
+from outbox_core.errors import OutboxWarning, RetryLater
+from outbox_core.tasks.running.attempt import Attempt
+from outbox_core.tasks.steps.checked import CheckedStepLog
+from outbox_core.tasks.steps.log import WAITS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from outbox_core.engine.workflows.steps import StepKind, StoredStep
+    from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.running.worker_state import WorkerState
+    from outbox_core.tasks.task import DurableTask
+
+_MESSAGE = "OutboxTest.with_faults has failed this step"
+
+
+class _Moment(Enum):
+    BEFORE_FUNCTION = auto()
+    AFTER_STORING = auto()
+
+
+class _DisturbedSteps(CheckedStepLog):
+    """Offers each step that has a function to the round. A wait gets no fault, because it ends the run anyway."""
+
+    round: Round
+    failed_step = ""
+    """The label of the step that a fault has failed in this run."""
+
+    @contextmanager
+    def running(self, step: StoredStep) -> Iterator[None]:
+        with super().running(step):
+            if step.kind not in WAITS:
+                self.round.reach(_Moment.BEFORE_FUNCTION, self, step)
+            yield
+
+    @contextmanager
+    def entered(self, name: str, number: int, kind: StepKind, arguments: str = "") -> Iterator[StoredStep]:
+        with super().entered(name, number, kind, arguments) as step:
+            yield step
+            if kind not in WAITS and not step.has_result:
+                self.round.reach(_Moment.AFTER_STORING, self, step)
+
+    def can_be_retried(self) -> bool:
+        """Return whether the task would be retried after an error. Otherwise, even a correct task would fail."""
+        given = getattr(self.task, "retry_kwargs", {}).get("max_retries")
+        limit = self.task.max_retries if given is None else given
+        has_retries = limit is None or self.run.call.retries - self.retries_base < limit
+        return has_retries and _retried_error(self.task) is not None
+
+    def fail(self, step: StoredStep) -> None:
+        """Raise an error that `autoretry_for` covers."""
+        if (error := _retried_error(self.task)) is not None:
+            self.failed_step = step.label
+            raise error
+
+    def lose_worker(self, _step: StoredStep) -> NoReturn:
+        """End the run. The next one starts at once, with nothing but the stored steps."""
+        self._leave_worker()
+
+
+@dataclass(frozen=True, slots=True)
+class _Kind:
+    description: str
+    """What happens to the step."""
+
+    moment: _Moment
+    inject: Callable[[_DisturbedSteps, StoredStep], None]
+    applies: Callable[[_DisturbedSteps], bool] = lambda _steps: True
+
+
+_KINDS = (
+    _Kind("fails once", _Moment.BEFORE_FUNCTION, _DisturbedSteps.fail, _DisturbedSteps.can_be_retried),
+    _Kind("is stored, and then the worker is lost", _Moment.AFTER_STORING, _DisturbedSteps.lose_worker),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """One thing that can happen to one step."""
+
+    kind: _Kind
+    task_name: str
+    step_label: str
+
+    def __str__(self) -> str:
+        return f"in task {self.task_name}, step {self.step_label!r} {self.kind.description}"
+
+
+class Round:
+    """One run of a scenario. It injects the fault at `position` among the `known` ones, or else none."""
+
+    def __init__(self, known: Sequence[Fault] = (), position: int | None = None) -> None:
+        self.fault = None if position is None else known[position]
+        self.possible: dict[Fault, None] = {}
+        """The faults that the scenario has given an opportunity for, in that order."""
+        self._known = known
+        self._position = position
+        self._is_injected = False
+        self._is_entered = False
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def applied(self, worker: WorkerState) -> Iterator[None]:
+        """Disturb the tasks that run in the block."""
+        self._is_entered = True
+        earlier = worker.new_attempt
+        worker.new_attempt = partial(_DisturbedAttempt, self)
+        try:
+            yield
+        finally:
+            worker.new_attempt = earlier
+
+    def require_entered(self) -> None:
+        """Raise AssertionError if the scenario is not in the kit's block, where it would test nothing."""
+        if not self._is_entered:
+            raise AssertionError("with_faults: put the scenario in a `with test:` block inside the loop")
+
+    def finish(self) -> None:
+        """Report a scenario that has not tested what this round is for."""
+        self.require_entered()
+        if self.fault is not None and not self._is_injected:
+            message = f"with_faults: this fault was not reached: {self.fault}; reset the test's state inside the loop"
+            warnings.warn(message, OutboxWarning, stacklevel=3)
+
+    def reach(self, moment: _Moment, steps: _DisturbedSteps, step: StoredStep) -> None:
+        """Note the faults that are possible here, and inject this round's if it is one of them."""
+        for kind in _KINDS:
+            if kind.moment is moment and kind.applies(steps) and self._take(Fault(kind, steps.task.name, step.label)):
+                kind.inject(steps, step)
+
+    def _take(self, fault: Fault) -> bool:
+        """Return whether to inject a fault. A step whose name differs in each round is recognized by its position."""
+        with self._lock:
+            if self._is_injected or fault in self.possible:
+                return False
+            is_renamed = len(self.possible) == self._position and fault not in self._known
+            self.possible[fault] = None
+            if fault != self.fault and not is_renamed:
+                return False
+            self.fault = fault
+            self._is_injected = True
+            return True
+
+
+def rounds() -> Iterator[Round]:
+    """Yield an undisturbed round, and then one for each fault that was possible in it."""
+    undisturbed = Round()
+    yield undisturbed
+    known = list(undisturbed.possible)
+    for position in range(len(known)):
+        yield Round(known, position)
+
+
+class _DisturbedAttempt(Attempt):
+    _steps_class: ClassVar[type[CheckedStepLog]] = _DisturbedSteps
+
+    def __init__(self, current: Round, task: DurableTask, run: ClaimedTask, worker: WorkerState) -> None:
+        super().__init__(task, run, worker)
+        self._round = current
+
+    def steps(self) -> CheckedStepLog:
+        steps = cast("_DisturbedSteps", super().steps())
+        steps.round = self._round
+        return steps
+
+    def prepare_retry(self, task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:  # noqa: ANN401 - a task's arguments
+        """Make a fault's retry immediate and uncounted, because the scenario allows neither time nor retries for it."""
+        stored_args = super().prepare_retry(task, args, kwargs, options)
+        if options.get("task_id") == self.run.effect.task_id and self._is_handling_fault():
+            options.pop("countdown", None)
+            options.pop("eta", None)
+            options["retries"] = self.run.call.retries
+        return stored_args
+
+    def _is_handling_fault(self) -> bool:
+        steps = cast("_DisturbedSteps | None", self._steps.log)
+        error = sys.exception()
+        if steps is None or error is None or not steps.failed_step:
+            return False
+        return steps.step_that_raised(error) == steps.failed_step
+
+
+def _retried_error(task: DurableTask) -> Exception | None:
+    """Return an error that the task retries automatically, or None."""
+    retried = tuple(getattr(task, "autoretry_for", ()))
+    excluded = (TaskPredicate, RetryLater, *getattr(task, "dont_autoretry_for", ()))
+    classes = [one for one in (ConnectionError, *retried) if issubclass(one, retried) and not issubclass(one, excluded)]
+    for error_class in classes:
+        with suppress(Exception):  # Its constructor may need other arguments.
+            return error_class(_MESSAGE)
+    return classes[0].__new__(classes[0], _MESSAGE) if classes else None

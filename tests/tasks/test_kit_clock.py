@@ -1,0 +1,169 @@
+"""`datetime.now()` and `time.time()` follow the kit's clock, and `run_for` does not stop for a held call."""
+
+import asyncio
+import os
+import sys
+import time
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+
+import pytest
+import time_machine
+
+from outbox_core import OutboxWarning, testing_clock
+from outbox_core.testing import OutboxTest
+from tests.tasks.kit_apps import installed_app
+
+PAST = datetime(2001, 2, 3, tzinfo=UTC)
+
+
+@pytest.fixture
+def app():
+    with installed_app(strict="0.7") as app:
+        yield app
+
+
+def is_real():
+    return not time_machine.escape_hatch.is_travelling()
+
+
+@pytest.mark.parametrize(
+    ("strict", "real_clock", "follows"),
+    [("0.7", None, True), ("0.7", False, False), (True, None, False), (False, None, False), (False, True, True)],
+)
+def test_the_default_depends_on_strict(strict, real_clock, follows):
+    with installed_app(strict=strict) as app, OutboxTest(app=app, real_clock=real_clock) as kit:
+        assert (datetime.now(UTC) == kit.now) is follows
+    assert is_real()
+
+
+def test_every_thread_sees_the_exact_time_in_the_same_zone(app):
+    zone = os.environ.get("TZ")
+    with OutboxTest(app=app, start=PAST) as kit, ThreadPoolExecutor(1) as pool:
+        for _ in range(50):
+            kit.advance(timedelta(days=400, milliseconds=1))
+            assert pool.submit(datetime.now, UTC).result() == kit.now
+            assert time.time() == pytest.approx(kit.now.timestamp(), abs=1e-5)
+        assert os.environ.get("TZ") == zone
+
+
+def test_a_deadline_from_the_real_clock_moves_when_the_task_resumes(app):
+    @app.task(name="shop.remind", bind=True)
+    def remind(self):
+        deadline = datetime.now(UTC) + timedelta(hours=1)
+        self.step.sleep("rest", "2h")
+        return datetime.now(UTC) > deadline
+
+    with OutboxTest(app=app) as kit:
+        result = remind.delay()
+        kit.run_to_the_end()
+        assert result.get() is False
+
+
+def test_eta_countdown_and_expires_agree_with_the_kit(app):
+    @app.task(name="shop.when")
+    def when():
+        return datetime.now(UTC).hour
+
+    with OutboxTest(app=app) as kit:
+        now = datetime.now(UTC)
+        hour = timedelta(hours=1)
+        results = [
+            when.apply_async(eta=now + hour),
+            when.apply_async(countdown=7200, expires=now + 3 * hour),
+            when.apply_async(countdown=7200, expires=now + hour),
+        ]
+        kit.run_for("2h")
+        assert [results[0].get(), results[1].get(), results[2].state] == [1, 2, "REVOKED"]
+
+
+def test_calls_run_in_order_although_the_time_stands_still(app):
+    done = []
+
+    @app.task(name="shop.note")
+    def note(number):
+        done.append(number)
+
+    with OutboxTest(app=app) as kit:
+        for number in range(30):
+            note.delay(number)
+        kit.drain_and_run_all()
+    assert done == list(range(30))
+
+
+def test_sleeps_and_timeouts_of_asyncio_still_end(app):
+    @app.task(name="shop.poll")
+    async def poll():
+        await asyncio.sleep(0.001)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(asyncio.Event().wait(), 0.001)
+
+    with OutboxTest(app=app) as kit:
+        poll.delay()
+        kit.drain_and_run_all()
+        kit.assert_delivered(poll)
+
+
+def test_a_nested_kit_gives_the_clock_back(app):
+    with OutboxTest(app=app) as outer:
+        with OutboxTest(app=app, start=PAST):
+            outer.advance("1h")
+            assert datetime.now(UTC) == PAST
+        assert datetime.now(UTC) == outer.now
+    outer.advance("1h")
+    assert is_real()
+
+
+def test_the_clock_is_restored_after_errors(app):
+    with pytest.raises(KeyError), OutboxTest(app=app):
+        raise KeyError
+    assert is_real()
+    with installed_app(strict="0.7") as broken:
+        broken.conf.imports = ["a_missing_module"]
+        with pytest.raises(ImportError), OutboxTest(app=broken):
+            pass
+    assert is_real()
+
+
+def test_a_test_that_controls_the_time_keeps_it_unless_it_asks(app):
+    with time_machine.travel(PAST, tick=False):
+        with OutboxTest(app=app):
+            assert datetime.now(UTC) == PAST
+        with OutboxTest(app=app, real_clock=True) as kit:
+            assert datetime.now(UTC) == kit.now
+        assert datetime.now(UTC) == PAST
+
+
+@pytest.mark.parametrize("action", ["always", "error"])
+def test_a_missing_library_is_reported_once(app, monkeypatch, caplog, action):
+    monkeypatch.setitem(sys.modules, "time_machine", None)
+    testing_clock._report_missing_library.cache_clear()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter(action, OutboxWarning)
+        for _ in range(2):
+            with OutboxTest(app=app) as kit:
+                kit.run_for("1h")
+    (said,) = [*(str(one.message) for one in caught), *caplog.messages]
+    assert "effect-outbox[testing]" in said
+
+
+def test_run_for_does_not_replay_a_held_call_every_minute(app):
+    release = {"waits": True}
+
+    @app.task(name="shop.review", bind=True)
+    def review(self):
+        if release["waits"]:
+            self.step.wait_for("approved")
+        self.step.run("pay", int)
+
+    with OutboxTest(app=app) as kit:
+        result = review.delay()
+        kit.drain_and_run_all()
+        release["waits"] = False
+        app.outbox.signal(result.id, "approved", "yes")
+        kit.run_for("1d")
+        assert (result.ready(), kit.effect().claims) == (False, 3)
+        release["waits"] = True
+        kit.run_for("1m")
+        assert result.successful()
