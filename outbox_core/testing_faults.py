@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, cast
 
 from celery.exceptions import TaskPredicate
 
+from outbox_core.engine.limits.admission import Admission
 from outbox_core.errors import OutboxWarning, RetryLater
 from outbox_core.tasks.running.attempt import Attempt
 from outbox_core.tasks.steps.checked import CheckedStepLog
@@ -70,6 +71,7 @@ class _DisturbedSteps(CheckedStepLog):
 
     def lose_worker(self, _step: StoredStep) -> NoReturn:
         """End the run. The next one starts at once, with nothing but the stored steps."""
+        _refund_start(self.task, self.run)
         self._leave_worker()
 
 
@@ -185,6 +187,7 @@ class _DisturbedAttempt(Attempt):
             options.pop("countdown", None)
             options.pop("eta", None)
             options["retries"] = self.run.call.retries
+            _refund_start(self.task, self.run)
         return stored_args
 
     def _is_handling_fault(self) -> bool:
@@ -195,11 +198,19 @@ class _DisturbedAttempt(Attempt):
         return steps.step_that_raised(error) == steps.failed_step
 
 
+def _refund_start(task: DurableTask, run: ClaimedTask) -> None:
+    """Give a run's start back to its rate limit, so that the run that replaces it need not wait."""
+    if admission := Admission.of(task.app.outbox.store, run.runtime, run.effect.queue):
+        admission.refund(run.effect.tenant_id, 1, run.now())
+
+
 def _retried_error(task: DurableTask) -> Exception | None:
     """Return an error that the task retries automatically, or None."""
     retried = tuple(getattr(task, "autoretry_for", ()))
     excluded = (TaskPredicate, RetryLater, *getattr(task, "dont_autoretry_for", ()))
-    classes = [one for one in (ConnectionError, *retried) if issubclass(one, retried) and not issubclass(one, excluded)]
+    classes: list[type[Exception]] = [
+        one for one in (ConnectionError, *retried) if issubclass(one, retried) and not issubclass(one, excluded)
+    ]
     for error_class in classes:
         with suppress(Exception):  # Its constructor may need other arguments.
             return error_class(_MESSAGE)

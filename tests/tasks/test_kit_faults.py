@@ -100,6 +100,19 @@ def test_the_scenario_keeps_its_own_retries_and_their_delays(app, done):
     assert play(order, done, ["try"] * 3, run=run) == both("charge")
 
 
+def test_a_fault_leaves_the_rate_limit_as_it_was(app, done):
+    @app.task(name="shop.order", rate_limit="1/m", **RETRIED)
+    def order(self):
+        self.step.run("charge", done.append, "charge")
+
+    def run(test):
+        test.drain_and_run_all()
+        order.delay()
+        test.run_for("30s")
+
+    assert play(order, done, ["charge"], run=run) == both("charge")
+
+
 def test_repeated_names_called_tasks_and_replacements_get_faults(app, done):
     @app.task(name="shop.pack", **RETRIED)
     def pack(self):
