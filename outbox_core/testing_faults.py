@@ -212,6 +212,6 @@ def _retried_error(task: DurableTask) -> Exception | None:
         one for one in (ConnectionError, *retried) if issubclass(one, retried) and not issubclass(one, excluded)
     ]
     for error_class in classes:
-        with suppress(Exception):  # Its constructor may need other arguments.
+        with suppress(TypeError, ValueError, AttributeError, LookupError):  # Its constructor may need other arguments.
             return error_class(_MESSAGE)
     return classes[0].__new__(classes[0], _MESSAGE) if classes else None
