@@ -16,6 +16,7 @@ from celery.exceptions import TaskPredicate
 from outbox_core.engine.limits.admission import Admission
 from outbox_core.errors import OutboxWarning, RetryLater
 from outbox_core.tasks.running.attempt import Attempt
+from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments
 from outbox_core.tasks.steps.checked import CheckedStepLog
 from outbox_core.tasks.steps.log import WAITS
 
@@ -50,7 +51,9 @@ class _DisturbedSteps(CheckedStepLog):
             yield
 
     @contextmanager
-    def entered(self, name: str, number: int, kind: StepKind, arguments: str = "") -> Iterator[StoredStep]:
+    def entered(
+        self, name: str, number: int, kind: StepKind, arguments: Arguments = NO_ARGUMENTS
+    ) -> Iterator[StoredStep]:
         with super().entered(name, number, kind, arguments) as step:
             yield step
             if kind not in WAITS and not step.has_result:
@@ -58,10 +61,7 @@ class _DisturbedSteps(CheckedStepLog):
 
     def can_be_retried(self) -> bool:
         """Return whether the task would be retried after an error. Otherwise, even a correct task would fail."""
-        given = getattr(self.task, "retry_kwargs", {}).get("max_retries")
-        limit = self.task.max_retries if given is None else given
-        has_retries = limit is None or self.run.call.retries - self.retries_base < limit
-        return has_retries and _retried_error(self.task) is not None
+        return self.has_retries_left and _retried_error(self.task) is not None
 
     def fail(self, step: StoredStep) -> None:
         """Raise an error that `autoretry_for` covers."""

@@ -79,10 +79,15 @@ class RetryingStepLog(StoredStepLog):
             self._stop(Postponed(error.delay, str(error)))
         if not self.is_inside_autoretry or isinstance(error, _NEVER_RETRIED) or not autoretry_covers(self.task, error):
             return super()._note_failure(step, error)
-        limit = autoretry_limit(self.task)
-        if limit is None or self.run.call.retries - self.retries_base < limit:
+        if self.has_retries_left:
             self._hide(step, error)
         return super()._note_failure(replace(step, is_last_error=True), error)
+
+    @property
+    def has_retries_left(self) -> bool:
+        """Whether `autoretry_for` could retry the task now."""
+        limit = autoretry_limit(self.task)
+        return limit is None or self.run.call.retries - self.retries_base < limit
 
     def _hide(self, step: StoredStep, error: Exception) -> NoReturn:
         """End the run. If something else has ended it already, the next run repeats the step without a retry."""

@@ -1,0 +1,316 @@
+"""What `strict="0.7"` refuses in the first run, and which runs it no longer holds."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count
+from typing import NamedTuple
+
+import pytest
+from celery import group
+from celery.result import AsyncResult, GroupResult
+from sqlalchemy.orm import DeclarativeBase, Mapped, make_transient_to_detached, mapped_column
+
+from outbox_core import ConfigurationError, OutboxWarning, StepTimeoutError, install
+from tests.tasks.steps.releases import Service
+from tests.tasks.steps.test_checked import SENDS, WITH_IDS
+
+
+@pytest.fixture
+def service(timed):
+    return Service(timed, strict="0.7")
+
+
+@pytest.mark.parametrize("value", ["0.6", "0.8", 0.7, "true", None, 1])
+def test_an_unknown_value_of_strict_is_refused(app, value):
+    with pytest.raises(ConfigurationError, match=r'must be the string "0\.7", True or False'):
+        install(app, strict=value)
+    assert not app.outbox.runtime.checks.is_strict
+
+
+# Calls outside steps
+
+
+@pytest.mark.parametrize("send", [*SENDS.values(), *WITH_IDS.values()])
+def test_a_step_after_a_call_fails_in_the_first_run(service, send):
+    service.start(lambda step: (send(service.flows), service.do(step, "ship")))
+    assert service.state == "failed"
+    assert "call-outside-step:process" in service.error
+    assert "ship" not in service.done
+
+
+def test_with_strict_true_it_only_warns(timed):
+    service = Service(timed)
+    with pytest.warns(OutboxWarning, match="a call of value is made outside a step, before step 'ship'"):
+        service.start(lambda step: (timed.value.delay("mail"), service.do(step, "ship")))
+    assert (service.state, sorted(service.done)) == ("succeeded", ["mail", "ship"])
+
+
+def test_a_step_in_a_handler_still_runs_after_a_call(service):
+    def code(step):
+        try:
+            step.run("ship", lambda: 1 / 0)
+        except ZeroDivisionError:
+            service.flows.value.delay("alert")
+            service.do(step, "refund")
+
+    with pytest.warns(OutboxWarning, match="call-outside-step"):
+        service.start(code)
+    assert (service.state, sorted(service.done)) == ("succeeded", ["alert", "refund"])
+
+
+def test_a_revocation_and_a_last_call_need_no_step(service):
+    def code(step):
+        service.outbox.revoke("other")
+        service.do(step, "ship")
+        service.flows.value.delay("mail")
+
+    service.start(code)
+    assert (service.state, service.done) == ("succeeded", ["ship", "mail"])
+
+
+def test_a_step_may_return_results(flows):
+    seen = []
+
+    def code(step):
+        one = step.run("one", flows.value.delay, "one")
+        many = step.run("many", group(flows.value.s("two")).delay)
+        nested = step.run("nested", lambda: {"calls": [flows.value.delay("three")]})
+        seen.append((one, many, nested["calls"][0]))
+        step.wait_for("go")
+
+    service = Service(flows, strict="0.7")
+    service.start(code)
+    service.signal("go")
+    assert (service.state, sorted(service.done)) == ("succeeded", ["one", "three", "two"])
+    assert seen[0] == seen[1]
+    one, many, nested = seen[1]
+    assert (type(one), type(many)) == (flows.app.AsyncResult, flows.app.GroupResult)
+    assert isinstance(one, AsyncResult)
+    assert isinstance(many, GroupResult)
+    assert (one.get(1), many.get(1), nested.get(1)) == ("one", ["two"], "three")
+
+
+# Runs that do not return to their wait
+
+
+def resumed(service, kit, first, second):
+    service.start(first)
+    service.release(second)
+    with pytest.warns(OutboxWarning) as warned:
+        kit.run_for(100)
+    return service.state, str(warned[0].message).rpartition("[")[2].partition(":")[0]
+
+
+def timing_out(step):
+    with suppress(StepTimeoutError):
+        step.wait_for("review", timeout=10)
+
+
+def sleeping(step):
+    step.run("charge", int)
+    step.sleep("trial", 10)
+
+
+@pytest.mark.parametrize("first", [sleeping, timing_out])
+def test_a_run_may_return_before_its_wait(service, kit, first):
+    assert resumed(service, kit, first, lambda _: None) == ("succeeded", "step-not-reached")
+
+
+def test_with_strict_true_such_a_run_is_held(timed, kit):
+    assert resumed(Service(timed), kit, sleeping, lambda _: None) == ("suspended", "workflow-changed")
+
+
+@pytest.mark.parametrize(("first", "followed"), [(sleeping, ["next"]), (timing_out, [])])
+def test_only_after_a_sleep_may_such_a_run_have_a_follower(service, kit, first, followed):
+    service.release(first)
+    service.task.apply_async(task_id="one", link=service.flows.value.si("next"))
+    kit.drain_and_run_all()
+    service.release(lambda _: None)
+    with pytest.warns(OutboxWarning):
+        kit.run_for(100)
+    assert service.done == followed
+
+
+def test_a_run_may_not_return_while_a_task_that_it_called_is_unfinished(service):
+    service.start(lambda step: step.call("later", service.flows.value.s("child").set(countdown=3_600)))
+    service.release(lambda _: None)
+    with pytest.warns(OutboxWarning, match="workflow-changed"):
+        service.resume()
+    assert service.held_at == "the end of the task"
+
+
+@pytest.mark.parametrize(
+    "then",
+    [
+        lambda service, step: service.do(step, "bill"),
+        lambda service, _: service.flows.value.delay("bill"),
+        lambda service, _: service.task.replace(service.flows.value.s("bill")),
+    ],
+    ids=["step", "call", "replace"],
+)
+def test_a_run_may_go_past_a_sleep_that_is_over(service, kit, then):
+    ending = resumed(service, kit, sleeping, lambda step: (step.run("charge", int), then(service, step)))
+    assert (ending, service.done) == (("succeeded", "step-not-reached"), ["bill"])
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (sleeping, lambda step: step.run("charge card", int)),
+        (sleeping, lambda step: (step.run("charge", int), step.sleep("new trial", 10))),
+        (timing_out, lambda step: step.run("pay", int)),
+    ],
+    ids=["renamed step", "renamed sleep", "timeout"],
+)
+def test_other_runs_are_still_held(service, kit, first, second):
+    assert resumed(service, kit, first, second) == ("suspended", "workflow-changed")
+
+
+def test_a_sleep_that_is_not_over_holds_the_run_until_it_is(service, kit):
+    service.start(lambda step: step.sleep("trial", 600))
+    service.release(lambda step: service.do(step, "bill"))
+    with pytest.warns(OutboxWarning, match="workflow-changed"):
+        service.resume()
+    assert service.done == []
+    with pytest.warns(OutboxWarning, match="step-not-reached"):
+        kit.run_for(700)
+    assert service.done == ["bill"]
+
+
+def test_a_call_before_a_sleep_is_not_repeated_after_the_app_selects_the_new_checks(timed, kit):
+    service = Service(timed)
+    with pytest.warns(OutboxWarning, match="call-outside-step"):
+        service.start(lambda step: (timed.value.delay("mail"), step.sleep("trial", 10)))
+    install(timed.app, strict="0.7")
+    kit.run_for(20)
+    assert (service.state, service.done) == ("failed", ["mail"])
+
+
+# Loops
+
+
+@dataclass(slots=True)
+class Invoice:
+    number: int
+
+
+class Row(NamedTuple):
+    id: int
+    number: int
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Bill(Base):
+    __tablename__ = "bills"
+    number: Mapped[int] = mapped_column(primary_key=True)
+
+
+def loaded_bill(number):
+    bill = Bill(number=number)
+    make_transient_to_detached(bill)
+    return bill
+
+
+def collecting(service, item, *, fails_in_step):
+    """A loop over the invoices that are still unpaid. It is interrupted once, at the fourth."""
+    outages = iter([True])
+
+    def interrupt(number):
+        if number == 4 and next(outages, False):
+            raise ConnectionError
+
+    def charge(invoice):
+        interrupt(invoice.number)
+        service.flows.do(invoice.number)
+
+    def code(step):
+        for number in [number for number in range(1, 7) if number not in service.done]:
+            if not fails_in_step:
+                interrupt(number)
+            step.run("charge", charge, item(number))
+
+    return code
+
+
+RETRIES = {"autoretry_for": (ConnectionError,), "default_retry_delay": 0}
+LOOPS = {
+    "unfinished item": (Invoice, True),
+    "primary key": (loaded_bill, False),
+    "row": (lambda number: Row(number, number), False),
+}
+
+
+@pytest.mark.parametrize(("item", "fails_in_step"), LOOPS.values(), ids=LOOPS)
+def test_a_loop_whose_items_have_shifted_fails(flows, item, fails_in_step):
+    service = Service(flows, strict="0.7", **RETRIES)
+    service.start(collecting(service, item, fails_in_step=fails_in_step))
+    assert (service.state, service.done) == ("failed", [1, 2, 3])
+    assert "step-arguments-changed:process" in service.error
+
+
+@pytest.mark.parametrize(("item", "fails_in_step"), LOOPS.values(), ids=LOOPS)
+def test_with_strict_true_such_a_loop_only_warns(timed, item, fails_in_step):
+    service = Service(timed, **RETRIES)
+    with pytest.warns(OutboxWarning, match="step-arguments-changed"):
+        service.start(collecting(service, item, fails_in_step=fails_in_step))
+    assert service.state == "succeeded"
+
+
+@pytest.mark.parametrize(
+    "argument",
+    [
+        lambda number, _run: Invoice(number),
+        lambda _number, _run: Invoice(0),
+        lambda number, run: Invoice(number + 10 * run),
+        lambda number, run: {"number": number, "at": f"2030-01-01T00:00:0{run}Z"},
+    ],
+    ids=["same items", "equal items", "changed content", "time of the run"],
+)
+def test_a_correct_loop_passes(timed, argument):
+    runs = count()
+
+    def code(step):
+        run = next(runs)
+        for number in (1, 2, 3):
+            step.run("send", lambda _, fails=(number, run) == (3, 0): fail_if(fails), argument(number, run))
+
+    def fail_if(fails):
+        if fails:
+            raise ConnectionError
+
+    service = Service(timed, strict="0.7", **RETRIES)
+    service.start(code)
+    assert service.state == "succeeded"
+
+
+def test_times_that_differ_between_the_items_identify_them(timed):
+    runs = count()
+
+    def code(step):
+        first = next(runs)
+        for hour in (first, first + 1):
+            step.run("book", str, {"at": f"2030-01-01T0{hour}:00:00"})
+        if not first:
+            raise ConnectionError
+
+    service = Service(timed, strict="0.7", **RETRIES)
+    service.start(code)
+    assert "step-arguments-changed:process" in service.error
+
+
+@pytest.mark.parametrize(("name", "pages", "state"), [("import", [1], "failed"), ("import {}", [1, 2], "succeeded")])
+def test_a_retry_may_not_pass_its_new_argument_to_a_finished_step(flows, name, pages, state):
+    install(flows.app, strict="0.7")
+
+    def load(self, source, page=1):
+        self.step.run("open", str, source)
+        self.step.run(name.format(page), flows.do, page)
+        if page < 2:
+            raise self.retry(kwargs={"page": page + 1}, countdown=0)
+
+    result = flows.flow(load).delay("orders")
+    flows.work()
+    assert (flows.ran("value"), str(flows.app.outbox.task(result.id).task.state)) == (pages, state)

@@ -1,0 +1,242 @@
+"""`retry_steps`: a step is retried before the task's function sees its error."""
+
+import asyncio
+import threading
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+
+from outbox_core import RetryLater, StepTimeoutError
+from tests.tasks.steps.releases import Service
+
+RETRIES = {"autoretry_for": (ConnectionError,), "default_retry_delay": 0, "max_retries": 2}
+ALWAYS = 1_000
+
+
+class Gateway:
+    """Counts the tries of each operation, and fails the first ones."""
+
+    def __init__(self):
+        self.tries = Counter()
+
+    def __call__(self, name, failures=0, error=ConnectionError):
+        self.tries[name] += 1
+        if self.tries[name] <= failures:
+            raise error(name)
+        return name
+
+
+@pytest.fixture
+def gateway():
+    return Gateway()
+
+
+def serving(flows, **options):
+    return Service(flows, **{"strict": "0.7", **RETRIES, **options})
+
+
+def saga(gateway, failures, error=ConnectionError):
+    def code(step):
+        try:
+            step.run("ship", gateway, "ship", failures, error)
+        except Exception:
+            step.run("refund", gateway, "refund", 2)
+            raise
+
+    return code
+
+
+def test_a_handler_does_not_see_an_error_that_a_retry_cures(flows, gateway):
+    service = serving(flows)
+    service.start(saga(gateway, 2))
+    assert (service.state, gateway.tries) == ("succeeded", {"ship": 3})
+
+
+def test_the_last_error_reaches_the_handler_whose_steps_get_new_retries(flows, gateway):
+    service = serving(flows)
+    service.start(saga(gateway, ALWAYS))
+    assert (service.state, gateway.tries) == ("failed", {"ship": 3, "refund": 3})
+    assert service.row.error_step == "ship"
+
+
+@pytest.mark.parametrize(
+    ("options", "shipments"),
+    [
+        ({"strict": True}, 1),
+        ({"retry_steps": False}, 1),
+        ({"strict": False, "retry_steps": True}, 3),
+        ({"dont_autoretry_for": (ConnectionError,)}, 1),
+        ({"retry_kwargs": {"max_retries": 4}}, 5),
+        ({"max_retries": 0}, 1),
+    ],
+)
+def test_the_options_decide_how_often_a_step_is_tried_before_the_fallback(timed, gateway, options, shipments):
+    def code(step):
+        with suppress(ConnectionError):
+            step.run("ship", gateway, "ship", ALWAYS)
+
+    service = serving(timed, **options)
+    service.start(code)
+    assert (service.state, gateway.tries["ship"]) == ("succeeded", shipments)
+
+
+def test_autoretry_for_from_an_annotation_retries_steps(timed, gateway):
+    timed.app.conf.task_annotations = {"process": RETRIES}
+    vars(timed.app).pop("annotations", None)
+    service = Service(timed, strict="0.7")
+    service.start(saga(gateway, 1))
+    assert (service.state, gateway.tries) == ("succeeded", {"ship": 2})
+
+
+def test_a_last_error_is_not_retried_when_it_is_wrapped(timed, gateway):
+    def code(step):
+        try:
+            step.run("ship", gateway, "ship", ALWAYS)
+        except ConnectionError as error:
+            step.sleep("pause", 0)
+            raise ConnectionError("gave up") from error
+
+    service = serving(timed)
+    service.start(code)
+    assert (service.state, gateway.tries) == ("failed", {"ship": 3})
+
+
+@pytest.mark.parametrize(("allow", "state"), [((), "failed"), ("handled-step-retried:process/refund", "succeeded")])
+def test_an_error_between_steps_is_not_retried_once_a_step_has_followed_it(timed, gateway, allow, state):
+    def code(step):
+        try:
+            gateway("address", 1)
+        except ConnectionError:
+            step.run("refund", gateway, "refund")
+            raise
+
+    service = serving(timed, allow=allow)
+    service.start(code)
+    assert (service.state, gateway.tries["refund"]) == (state, 1)
+
+
+def test_allowing_one_step_does_not_allow_the_next_one(timed, gateway):
+    def code(step):
+        try:
+            step.run("ship", gateway, "ship", 1)
+        except ConnectionError:
+            step.run("notify", gateway, "notify")
+            step.run("refund", gateway, "refund")
+            raise
+
+    service = serving(timed, strict=True, allow="handled-step-retried:process/notify")
+    service.start(code)
+    assert (service.state, gateway.tries["ship"]) == ("failed", 1)
+    assert "although step 'refund'" in service.error
+
+
+def test_an_error_between_steps_is_retried_if_no_step_has_followed_it(timed, gateway):
+    service = serving(timed)
+    service.start(lambda step: (step.run("charge", gateway, "charge"), gateway("address", 2)))
+    assert (service.state, gateway.tries) == ("succeeded", {"charge": 1, "address": 3})
+
+
+def test_a_function_that_catches_everything_is_still_retried(timed, gateway):
+    def code(step):
+        with suppress(BaseException):
+            step.run("ship", gateway, "ship", 1)
+
+    service = serving(timed)
+    service.start(code)
+    assert (service.state, gateway.tries) == ("succeeded", {"ship": 2})
+
+
+def test_a_timeout_and_the_error_of_a_call_arrive_at_once(timed, gateway):
+    child = timed.app.task(name="child")(lambda: gateway("child", ALWAYS))
+
+    def code(step):
+        with suppress(StepTimeoutError):
+            step.wait_for("answer", timeout=0)
+        with suppress(ConnectionError):
+            step.call("child", child.s())
+
+    service = serving(timed, autoretry_for=(Exception,))
+    service.start(code)
+    assert (service.state, gateway.tries, service.row.retries) == ("succeeded", {"child": 1}, 0)
+
+
+def test_parallel_steps_finish_before_the_retry(flows, gateway):
+    async def slow():
+        await asyncio.sleep(0.05)
+        return gateway("slow")
+
+    async def code(step):
+        try:
+            await asyncio.gather(step.run("quick", gateway, "quick", 1), step.run("slow", slow))
+        except Exception:  # noqa: BLE001 - the mistake under test
+            await step.run("undo", gateway, "undo")
+
+    service = serving(flows, is_async=True)
+    service.start(code)
+    assert (service.state, gateway.tries) == ("succeeded", {"quick": 2, "slow": 1})
+
+
+def test_the_steps_of_another_branch_do_not_make_an_error_final(timed, gateway):
+    async def code(step):
+        has_failed = asyncio.Event()
+
+        async def call():
+            await asyncio.sleep(0.05)
+            try:
+                await step.run("pay", gateway, "pay", 1, KeyError)
+            finally:
+                has_failed.set()
+
+        async def other():
+            await step.run("first", gateway, "first")
+            await has_failed.wait()
+            await step.run("second", gateway, "second")
+
+        error, _ = await asyncio.gather(call(), other(), return_exceptions=True)
+        if error is not None:
+            raise ConnectionError from error
+
+    service = serving(timed, is_async=True)
+    service.start(code)
+    assert (service.state, gateway.tries) == ("succeeded", {"pay": 2, "first": 1, "second": 1})
+
+
+def test_a_step_that_fails_after_the_function_has_returned_is_not_retried(timed, gateway):
+    def code(step):
+        has_begun = threading.Event()
+
+        def late():
+            has_begun.set()
+            threading.Event().wait(0.1)
+            gateway("late", ALWAYS)
+
+        def branch():
+            with suppress(ConnectionError):
+                step.run("late", late)
+
+        threading.Thread(target=branch).start()
+        has_begun.wait()
+
+    service = serving(timed)
+    service.start(code)
+    assert (service.state, gateway.tries) == ("succeeded", {"late": 1})
+
+
+def test_a_handler_does_not_see_retry_later_until_the_task_has_waited_for_too_long(timed, kit, gateway):
+    def busy():
+        gateway("ship")
+        raise RetryLater(7 * 3_600)
+
+    def code(step):
+        try:
+            step.run("ship", busy)
+        except Exception:  # noqa: BLE001 - the mistake under test
+            step.run("refund", gateway, "refund")
+
+    service = serving(timed, autoretry_for=())
+    service.start(code)
+    kit.run_for("20h")
+    assert gateway.tries == {"ship": 3}
+    kit.run_for("10h")
+    assert (service.state, gateway.tries["refund"]) == ("succeeded", 1)
