@@ -35,6 +35,30 @@ class Check(Enum):
         "The option has no effect, because its name or its value is not one that the outbox reads.",
         "Correct it, or rename it if it is the application's own attribute.",
     )
+    IGNORED_OPTION = (
+        "ignored-option",
+        Stage.DEFINITION,
+        "Neither Celery nor the outbox reads the option here, so it has no effect.",
+        "Replace it as the message says. If it is the application's own, declare it in the task's base class.",
+        "0.7",
+    )
+    BATCH_WITH_DEBOUNCE = (
+        "batch-with-debounce",
+        Stage.DEFINITION,
+        "Debouncing keeps only the latest call of each key, so the batch never receives the earlier calls or events.",
+        (
+            'To receive them all, remove `debounce` and `unique_key`, and collect them with `Batch(wait="30s")`. '
+            "If only the latest call of each key matters, allow this check."
+        ),
+        "0.7",
+    )
+    UNSUPPORTED_WORKER = (
+        "unsupported-worker",
+        Stage.DEFINITION,
+        "Beside this release, a worker of such an old release can skip events and repeat unique calls.",
+        "Stop those workers first. One that was killed counts as running until `outbox doctor` no longer names it.",
+        "0.7",
+    )
     OPTION_NEEDS_DURABLE = (
         "option-needs-durable",
         Stage.DEFINITION,
@@ -161,7 +185,10 @@ class Check(Enum):
         "call-outside-step",
         Stage.CALL,
         "Code outside the steps runs each time that the task resumes, so the call, event or signal is repeated.",
-        'Make it in a step, as in `self.step.run("mail", mail.delay, 17)`.',
+        (
+            'Make it in a step, as in `self.step.run("mail", mail.delay, 17)`. '
+            "A fixed id is not enough, because ids expire."
+        ),
     )
     CALL_WHILE_SUSPENDING = (
         "call-while-suspending",
@@ -180,8 +207,10 @@ class Check(Enum):
         Stage.CALL,
         "The task goes on as though the step had never failed, so it can ship an order that it has refunded.",
         (
-            "Return after a step that undoes work, or raise a new exception after the `except` block. If that step, in "
-            "`except` or `finally`, does no harm before a retry, as when it sends a notice, allow this check."
+            "Return after a step that undoes work, or raise a new exception after the `except` block. An operator's "
+            "retry is refused until it names the steps that have finished since the error, as in "
+            "`outbox tasks retry --despite notify`. If such a step does no harm before a retry, as when it sends a "
+            "notice, add it to `allow`, as in `handled-step-retried:shop.export/notify`."
         ),
     )
     RECEIPT_ARGUMENTS_CHANGED = (
@@ -232,7 +261,7 @@ class Check(Enum):
     DUPLICATE_DIFFERS = (
         "duplicate-differs",
         Stage.REPORT,
-        "An event or a broker message is dropped as a duplicate of a stored one, although its content differs.",
+        "A call, event or signal is dropped as a duplicate of the one with its id, although its content differs.",
         "Give each its own id. If a repetition differs only in a value such as the time, add the check to `allow`.",
     )
     RESULT_OMITS_CHILDREN = (
@@ -243,9 +272,17 @@ class Check(Enum):
     )
     RESULT_NEEDS_BROKER = (
         "result-needs-broker",
-        Stage.REPORT,
-        "Durable tasks also run while the broker is down, and `rpc://` loses each result that it cannot send at once.",
-        'Use another result backend, such as `"outbox"`, or declare the task with `ignore_result=True`.',
+        Stage.DEFINITION,
+        (
+            "The result backend `rpc://` does not store results, but sends each one to the caller as a broker message. "
+            "A durable task also runs while the broker is down. Its result is then lost, and the caller's `get()` "
+            "never receives it."
+        ),
+        (
+            'Use a backend that stores results, such as `result_backend="outbox"`. If nothing reads the result, '
+            "declare the task with `ignore_result=True`."
+        ),
+        "0.7",
     )
     RUN_ONCE_REPEATED = (
         "run-once-repeated",
@@ -256,7 +293,10 @@ class Check(Enum):
     STEP_NOT_REACHED = (
         "step-not-reached",
         Stage.REPORT,
-        "The task has taken another path than its earlier run. If a release has renamed a step, its work is repeated.",
+        (
+            "The task has taken another path than its earlier run: it has left out a step, returned before its wait, "
+            "or gone past a sleep that is over. If a release has renamed a step, its work is repeated."
+        ),
         (
             "Read what decides the path, such as a flag or the items of a loop, in a step. "
             "After a release, keep the old path for waiting calls with `self.step.patched`."

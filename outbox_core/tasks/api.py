@@ -117,7 +117,9 @@ class TaskMethods(OutboxBase):
         with failing_last(self.runtime.checks):
             if events:
                 self._store_events(events, within)
-            for reused in reused_task_ids(self.store, tasks, duplicates, within) if duplicates else ():
+            dropped = [task for task in tasks if task.task_id in (duplicates or ())]
+            app = getattr(self.runtime.tasks, "app", None)
+            for reused in reused_task_ids(self.store, self.runtime.checks, dropped, within, app):
                 reused.fail(self.runtime.checks)
         return duplicates
 

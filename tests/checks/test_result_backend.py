@@ -25,3 +25,17 @@ def test_result_needs_broker_fires_in_the_first_run_and_only_warns(tmp_path, mon
 @pytest.mark.parametrize(("backend", "ignore_result"), [("rpc://", True), ("outbox", False)])
 def test_result_needs_broker_passes(tmp_path, mongo_server, backend, ignore_result):
     assert "result-needs-broker" not in log_of_a_run(tmp_path, mongo_server, backend, ignore_result=ignore_result)
+
+
+def test_result_needs_broker_fires_when_a_worker_starts_under_0_7(tmp_path, mongo_server):
+    with deployment(tmp_path, mongo_server, backend="rpc://") as shop:
+        append(shop, "app.outbox_installation.tasks.checks.configure(strict='0.7', allow=[])\n")
+        worker = shop.celery("worker", ready="[result-needs-broker:")
+        assert worker.process.wait(20) != 0
+
+
+def test_result_needs_broker_passes_under_0_7_for_tasks_that_ignore_their_results(tmp_path, mongo_server):
+    with deployment(tmp_path, mongo_server, backend="rpc://") as shop:
+        append(shop, "app.outbox_installation.tasks.checks.configure(strict='0.7', allow=[])\n")
+        append(shop, "for task in app.tasks.values():\n    task.ignore_result = True\n")
+        assert "result-needs-broker" not in shop.worker().log.read_text()

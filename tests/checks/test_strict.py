@@ -31,7 +31,7 @@ def test_each_check_has_a_test_that_it_fires_and_one_that_it_passes():
 
 
 def test_strict_enforces_no_check_of_a_later_release():
-    assert sum(check.stage is not Stage.REPORT for check in Check) == ENFORCED_BY_STRICT
+    assert sum(check.stage is not Stage.REPORT and not check.is_new for check in Check) == ENFORCED_BY_STRICT
 
 
 def test_a_warning_points_to_the_application_once_for_each_line(make_shop):
@@ -66,7 +66,7 @@ def test_allow_exempts_a_check_for_one_task_or_for_all(make_shop):
         ({"allow": ["reused-id:"]}, "one exact name"),
         ({"allow": ["reused-id:shop.*"]}, "one exact name"),
         ({"allow": [None]}, "allow takes ids"),
-        ({"strict": "false"}, "must be True or False"),
+        ({"strict": "false"}, "True or False"),
     ],
 )
 def test_wrong_arguments_are_refused(options, says):

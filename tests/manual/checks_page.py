@@ -4,6 +4,7 @@ import textwrap
 from pathlib import Path
 
 from outbox_core.common.check_catalogue import Check, Stage
+from tests.manual.check_examples import EXAMPLES
 
 PAGE = Path(__file__).parents[2] / "docs/reference/checks.md"
 MARKER = "<!-- The rest is generated from the catalogue by `python -m tests.manual.checks_page`. -->\n"
@@ -21,7 +22,11 @@ def generated_page():
         blocks.append(f"## {heading}")
         for check in sorted((one for one in Check if one.stage is stage), key=lambda one: one.id):
             text = textwrap.fill(f"{check.consequence} {check.fix}", 120, break_on_hyphens=False)
-            blocks += [f"### {check.id}", text]
+            example = EXAMPLES[check.id]
+            code = example.code.replace("\n\n", "\n\n\n")  # As Ruff formats the page.
+            blocks += [f"### {check.id}", f"```{example.language}\n{code}\n```", text]
+            if check.is_new:
+                blocks.append('This check fails only with `strict="0.7"`, and otherwise warns.')
     return introduction + MARKER + "\n" + "\n\n".join(blocks) + "\n"
 
 

@@ -49,6 +49,9 @@ _FIELDS = [
     "erased",
     "merged_calls",
 ]
+_MESSAGE_FIELDS = ["message", "retries", "debounce_key", "history.edge"]
+"""A call, and the fields that show whether its arguments may have been replaced."""
+
 _UNFINISHED = {"state": {"$in": [state.value for state in UNFINISHED]}}
 _REVOKE_ROUNDS = 3
 """How often `revoke` tries. Between its read and its write, a task can be replaced and its id taken over."""
@@ -61,7 +64,7 @@ class RelativeWrites(EffectCollections):
         self, task_ids: Sequence[str], transaction: Transaction | None = None, *, with_message: bool = False
     ) -> Sequence[StoredEffect]:
         keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]
-        fields = [*_FIELDS, "message"] if with_message else _FIELDS
+        fields = [*_FIELDS, *_MESSAGE_FIELDS] if with_message else _FIELDS
         return list(map(StoredEffect, self._read(self._with_ids(keys), fields, transaction)))
 
     def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:

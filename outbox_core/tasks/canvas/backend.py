@@ -86,7 +86,7 @@ class DurableBackend(FailureHooks):
         if attempt is None:
             return super().store_result(task_id, *args, **options)
         if replies_by_message(self) and not attempt.task.request.ignore_result and not is_built_in(attempt.task.name):
-            detail = f"task {attempt.task.name} sends its result through the broker"
+            detail = f"task {attempt.task.name} is durable, and uses rpc://"
             checks_of(self.app).report(Check.RESULT_NEEDS_BROKER, attempt.task.name, detail)
         try:
             request = options.get("request")

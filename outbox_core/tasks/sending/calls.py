@@ -251,7 +251,8 @@ def _members(tenant_id: str, task_id: str, options: Mapping[str, Any]) -> tuple[
 
 def _check(task: DurableTask, tenant_id: str, options: Mapping[str, Any]) -> None:
     """Check the routed options of a call, and its follow-on tasks."""
-    check_call_options(task.app, task.name, options.keys() - _KNOWN, is_durable=True)
+    stamps = options.get("stamped_headers") or ()
+    check_call_options(task.app, task.name, options.keys() - _KNOWN, is_durable=True, stamps=stamps)
     if "task_id" in options:
         require_event_id(as_id(options["task_id"]), "task_id")
     if "ordering_key" in options:

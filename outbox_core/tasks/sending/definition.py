@@ -11,8 +11,9 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.common.user_code import signature_of
 from outbox_core.engine.limits.quotas import Limit
+from outbox_core.engine.model.batches import Batch
 from outbox_core.errors import ConfigurationError
-from outbox_core.tasks.sending.misspelt import objects_in, options_needing_durability, unknown_options
+from outbox_core.tasks.sending.misspelt import ignored_options, objects_in, options_needing_durability, unknown_options
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,6 +38,8 @@ def check_definition(cls: Any, checks: Checks, *, is_durable: bool) -> None:
 def _problems(cls: Any, *, is_durable: bool) -> Iterator[tuple[Check, str]]:
     for problem in unknown_options(cls, is_durable=is_durable):
         yield Check.UNKNOWN_OPTION, problem
+    for problem in ignored_options(cls, is_durable=is_durable):
+        yield Check.IGNORED_OPTION, problem
     if not is_durable:
         if options := ", ".join(options_needing_durability(cls)):
             yield Check.OPTION_NEEDS_DURABLE, f"it has {options}"
@@ -46,6 +49,8 @@ def _problems(cls: Any, *, is_durable: bool) -> Iterator[tuple[Check, str]]:
             yield Check.DEBOUNCE_WITHOUT_KEY, "it has parameters and debounce, but no unique_key"
     elif named := _parameter_in_key(cls):
         yield Check.CONSTANT_UNIQUE_KEY, f"its unique_key names the parameter {named}"
+    if cls.debounce is not None and isinstance(getattr(cls, "batch", None), Batch):
+        yield Check.BATCH_WITH_DEBOUNCE, "it has both batch and debounce"
 
 
 def _parameter_in_key(cls: Any) -> str:

@@ -15,10 +15,11 @@ from outbox_core.common.checks import checks_of
 from outbox_core.engine.limits.quotas import Limit, is_limit_name
 from outbox_core.engine.model.batches import Batch
 from outbox_core.tasks.internals import is_decorator_option
+from outbox_core.tasks.sending.foreign import advice_for_call, foreign_task_options, is_own_name
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Container, Iterable, Iterator
 
 _TASK_OPTIONS = (
     "transactional",
@@ -29,6 +30,8 @@ _TASK_OPTIONS = (
     "keep_for",
     *UNIQUE_OPTIONS,
 )
+_NEW_TASK_OPTIONS = ("retry_steps",)
+"""Release 0.6 lacked these, so a mistake with one must not fail a check that `strict=True` enforces."""
 _CALL_OPTIONS = ("tenant", "session", "ordering_key", "durable", *UNIQUE_OPTIONS)
 _ONLY_FOR_CALLS = ("tenant", "session", "countdown", "eta")
 _LIMIT_KEYS = ("concurrency_key", "rate_limit_key", "limit_key")
@@ -68,15 +71,35 @@ def options_needing_durability(cls: Any) -> Iterator[str]:
 
 def unknown_options(cls: Any, *, is_durable: bool) -> Iterator[str]:
     """Describe each attribute of a task's class that looks like an option, but is not read as one."""
+    problems = (_unknown_option(cls, name, is_durable=is_durable) for name in _own_attributes(cls))
+    return filter(None, problems)
+
+
+def _unknown_option(cls: Any, name: str, *, is_durable: bool) -> str:
+    if name in _TASK_OPTIONS or name in _NEW_TASK_OPTIONS:
+        return ""
+    if is_durable and (problem := _misplaced_object(cls, name) or _wrong_value(cls, name)):
+        return problem
+    return _misspelling(cls, name, (*_TASK_OPTIONS, *(_CELERY_TASK_OPTIONS if is_durable else ())))
+
+
+def ignored_options(cls: Any, *, is_durable: bool) -> Iterator[str]:
+    """Describe the options of other products, and the mistakes with new options, that `unknown_options` omits."""
+    if not is_durable:
+        given = (name for name in _NEW_TASK_OPTIONS if is_decorator_option(cls, name) and getattr_static(cls, name))
+        yield from (f"{name} needs a durable task (add the task to durable=)" for name in given)
+        return
+    problems = {name: f"{name} is not an option ({advice})" for name, advice in foreign_task_options(cls)}
     for name in _own_attributes(cls):
-        if name in _TASK_OPTIONS:
-            continue
-        if is_durable and (problem := _misplaced_object(cls, name) or _wrong_value(cls, name)):
-            yield problem
-            continue
-        near = _nearest(name, (*_TASK_OPTIONS, *(_CELERY_TASK_OPTIONS if is_durable else ())))
-        if near and not _is_helper(cls, name, near):
-            yield f"{name} is not an option (did you mean {near}?)"
+        is_candidate = name not in _NEW_TASK_OPTIONS and is_decorator_option(cls, name)
+        if is_candidate and (problem := _misspelling(cls, name, _NEW_TASK_OPTIONS)) and not is_own_name(cls, name):
+            problems[name] = problem
+    yield from (problem for name, problem in problems.items() if not _unknown_option(cls, name, is_durable=True))
+
+
+def _misspelling(cls: Any, name: str, options: tuple[str, ...]) -> str:
+    near = _nearest(name, options)
+    return f"{name} is not an option (did you mean {near}?)" if near and not _is_helper(cls, name, near) else ""
 
 
 def _is_helper(cls: Any, name: str, option: str) -> bool:
@@ -128,11 +151,23 @@ def _own_attributes(cls: Any) -> Iterator[str]:
     return (name for name in names if not name.startswith(("_", "outbox_")) and name not in _CELERYS)
 
 
-def check_call_options(app: Any, task_name: str, options: Iterable[str], *, is_durable: bool) -> None:
-    """Check for options of a call that are nearly one of the outbox's, or that do not apply to it."""
+def check_call_options(
+    app: Any, task_name: str, options: Iterable[str], *, is_durable: bool, stamps: Container[str] = ()
+) -> None:
+    """Check for options of a call that are nearly one of the outbox's or another product's, or that do not apply."""
     for name in options:
         if problem := _call_option_problem(name, is_durable=is_durable):
             checks_of(app).fail(Check.UNKNOWN_CALL_OPTION, task_name, f"task {task_name}: {problem}")
+        elif is_durable and name not in stamps and (advice := _advice_for_call(app, task_name, name)):
+            detail = f"task {task_name}: {name} is not an option of a call ({advice})"
+            checks_of(app).fail(Check.IGNORED_OPTION, task_name, detail)
+
+
+def _advice_for_call(app: Any, task_name: str, name: str) -> str:
+    if name in _NEW_TASK_OPTIONS:
+        return "pass it to the task's decorator"
+    advice = advice_for_call(name)
+    return advice if advice and not is_own_name(type(app.tasks.get(task_name)), name) else ""
 
 
 @lru_cache(maxsize=1_000)

@@ -9,23 +9,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.app.task import Context
 
-from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of, is_too_late
-from outbox_core.common.ids import is_built_in, task_bot_id, task_key
-from outbox_core.common.limits import MAX_CANVAS_BYTES
+from outbox_core.common.ids import task_key
 from outbox_core.common.redaction import redact_text
-from outbox_core.common.reused_ids import ReusedId
 from outbox_core.engine.keys.named import Named
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.running import assigned
-from outbox_core.errors import TransientError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.headers import custom_headers
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.publishing import Publication, argument_reprs
+from outbox_core.tasks.sending.reused import compare_duplicate
 from outbox_core.tasks.sending.routing import own_router
 from outbox_core.tasks.sending.send import copies_results
-from outbox_core.tasks.serialization import decode_message, encode_message
+from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.relay import enqueue_relayed
 
 if TYPE_CHECKING:
@@ -45,7 +42,6 @@ class Received(NamedTuple):
     queue: str
     serializer: str
     text: str
-    is_redelivered: bool = False
 
 
 def store_received(app: Any, messages: Sequence[Received]) -> list[str]:
@@ -69,9 +65,9 @@ def store_received(app: Any, messages: Sequence[Received]) -> list[str]:
     keys = [task_key(DEFAULT_TENANT, task_id) for task_id in duplicates]
     stored = {task.task_id: task for task in tenant.effects.stored(keys).values()} if keys else {}
     in_other_canvas = {call.task_id for call in calls if _is_in_other_canvas(call, stored.get(call.task_id))}
-    for message, problem in zip(messages, problems, strict=True):
-        if not problem and message.task_id in stored:
-            _check_duplicate(app, message, stored[message.task_id], is_dropped=message.task_id not in in_other_canvas)
+    for call in calls:
+        if call.task_id in stored:
+            _check_duplicate(app, call, stored[call.task_id], is_dropped=call.task_id not in in_other_canvas)
     for task_id in duplicates - in_other_canvas:
         _logger.warning("the message for task %s is ignored, because a call with its id is stored already", task_id)
     return [
@@ -86,31 +82,12 @@ def _is_in_other_canvas(call: NewTask, stored: StoredEffect | None) -> bool:
     return bool(stored and place and (place.group or place.later) and stored.related != place.fields()["related"])
 
 
-def _check_duplicate(app: Any, message: Received, stored: StoredEffect, *, is_dropped: bool) -> None:
-    """Report a message that is not a repetition of the stored call with its id. Raises TransientError."""
-    if stored.is_replacement or is_built_in(stored.name):  # It has taken over the id from an unknown call.
+def _check_duplicate(app: Any, call: NewTask, stored: StoredEffect, *, is_dropped: bool) -> None:
+    """Report a message that is not a repetition of the stored call with its id."""
+    if not is_dropped and stored.name == call.bot_id:
         return
-    name = task_bot_id(message.task_name)
-    if stored.name != name:
-        ReusedId("task", message.task_id, name, stored.name).report(checks_of(app))
-        return
-    may_have_changed = message.is_redelivered and (stored.retries or stored.debounce_key)
-    if is_dropped and not (may_have_changed or stored.is_erased) and _has_other_arguments(app, message, stored):
-        detail = f"task {name}: a broker message has the task_id of a call with other arguments"
-        checks_of(app).report(Check.DUPLICATE_DIFFERS, name, detail, example=message.task_id)
-
-
-def _has_other_arguments(app: Any, message: Received, stored: StoredEffect) -> bool:
-    """Values such as NaN are unequal to their copies, so their encoded forms are compared too."""
-    try:
-        requests = [decode_message(text, app, message.serializer) for text in (message.text, stored.message)]
-        new, old = ({"args": list(request["args"]), "kwargs": request["kwargs"]} for request in requests)
-        encode = partial(encode_message, serializer=message.serializer, max_bytes=MAX_CANVAS_BYTES)
-        return new != old and encode(new) != encode(old)
-    except TransientError:
-        raise
-    except Exception:  # noqa: BLE001 - decoders and comparisons are user code
-        return False
+    if reused := compare_duplicate(app.outbox.store, checks_of(app), call, stored, app):
+        reused.report(checks_of(app))
 
 
 def _call(app: Any, message: Received) -> NewTask:

@@ -1,35 +1,58 @@
-"""Find the calls that were dropped because a task of another name has their id."""
+"""Find the calls that were dropped because a task with another name or other arguments has their id."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.tasks.sending.same_arguments import has_first_arguments, has_other_arguments
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Sequence
 
+    from outbox_core.common.checks import Checks
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Store, TenantStore
 
 
 def reused_task_ids(
-    store: Store, calls: Sequence[NewTask], duplicates: Collection[str], within: object
+    store: Store, checks: Checks, calls: Sequence[NewTask], within: object, app: Any = None
 ) -> list[ReusedId]:
-    """Compare the calls whose ids were stored already with the stored tasks. Without such calls, nothing is read."""
-    dropped = [call for call in calls if call.task_id in duplicates and not is_built_in(call.bot_id)]
-    names = {}
+    """Return the dropped calls whose ids belong to other tasks, and report those that have other arguments.
+
+    Without calls, nothing is read. `app` is needed to compare arguments that are not JSON.
+    """
+    dropped = [call for call in calls if not is_built_in(call.bot_id)]
+    stored = {}
     for tenant_id in {call.tenant_id for call in dropped}:
         task_ids = [call.task_id for call in dropped if call.tenant_id == tenant_id]
-        for task in read_duplicates(store.tenant(tenant_id), task_ids, within):
-            # A replacement or one of the outbox's own tasks has taken over the id from a task of unknown name.
-            if not (task.is_replacement or is_built_in(task.name)):
-                names[task.effect_id] = task.name
-    pairs = ((call, names.get(task_key(call.tenant_id, call.task_id), call.bot_id)) for call in dropped)
-    return [ReusedId("task", call.task_id, call.bot_id, name) for call, name in pairs if name != call.bot_id]
+        for task in read_duplicates(store.tenant(tenant_id), task_ids, within, with_message=True):
+            stored[task.effect_id] = task
+    pairs = ((call, stored.get(task_key(call.tenant_id, call.task_id))) for call in dropped)
+    return [reused for call, task in pairs if task and (reused := compare_duplicate(store, checks, call, task, app))]
+
+
+def compare_duplicate(store: Store, checks: Checks, call: NewTask, stored: StoredEffect, app: Any) -> ReusedId | None:
+    """Return the reused id if a dropped call is for another task than the stored one. Report other arguments."""
+    if stored.is_replacement or is_built_in(stored.name):  # It has taken over the id from an unknown call.
+        return None
+    if stored.name != call.bot_id:
+        return ReusedId("task", call.task_id, call.bot_id, stored.name)
+    if has_first_arguments(stored):
+        check_arguments(store, checks, call, stored.message, app)
+    return None
+
+
+def check_arguments(store: Store, checks: Checks, call: NewTask, first_message: str, app: Any = None) -> None:
+    """Report a dropped call whose arguments differ from those of the first call with its id."""
+    name = call.bot_id
+    if not checks.allows(Check.DUPLICATE_DIFFERS, name) and has_other_arguments(store, call, first_message, app):
+        detail = f"task {name}: a call has the task_id of one with other arguments"
+        checks.report(Check.DUPLICATE_DIFFERS, name, detail, example=call.task_id)
 
 
 def read_duplicates(

@@ -100,6 +100,9 @@ def check_merging(task: Any, options: Mapping[str, Any], *, has_arguments: bool,
     """Check for a call that is merged with unrelated ones, or that can run beside one that it should exclude."""
     own: UniqueOptions = task.outbox_unique
     is_debounced = options.get("debounce") is not None and own.debounce is None
+    if is_debounced and task.outbox_flow.batch:
+        detail = f"task {task.name}: it has batch, and a call has debounce"
+        checks_of(task.app).fail(Check.BATCH_WITH_DEBOUNCE, task.name, detail)
     if (
         not (is_debounced or own.is_exclusive)
         or task.outbox_flow.ordering_key

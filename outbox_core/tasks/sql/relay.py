@@ -37,6 +37,7 @@ from outbox_core.errors import (
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
 from outbox_core.tasks.sending.reused import reused_task_ids
+from outbox_core.tasks.sending.same_arguments import has_other_arguments
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.holding import Hold, LockLostError
 from outbox_core.tasks.sql.merged import copying_results
@@ -236,7 +237,7 @@ def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow], hold: Hol
     tenant = store.tenant(DEFAULT_TENANT)
     if hold is not None:
         tenant = replace(tenant, transactions=cast("Transactions", hold))  # Only `begin` is used.
-    for contents in _transactions(list(_contents(store, rows))):
+    for contents in _transactions(store, list(_contents(store, rows))):
         write = partial(_write, store, runtime, contents)
         try:
             with open_transaction(tenant, runtime) as opened:
@@ -296,10 +297,10 @@ def _keep_chunks(store: Store, row: SqlRow) -> None:
             effects.store_chunks([Chunk(*item) for item in effects.chunks(ids).items()], RUN_TTL)
 
 
-def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:
+def _transactions(store: Store, contents: Sequence[Content]) -> Iterator[list[Content]]:
     """Divide rows among transactions, usually one. A repeated call adds nothing, but fails a chord that has it."""
     together: list[Content] = []
-    seen: dict[tuple[str, str], str] = {}
+    seen: dict[tuple[str, str], NewTask] = {}
     logs: set[str] = set()
     for content in contents:
         if isinstance(content, TenantEvent):
@@ -308,17 +309,21 @@ def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:
                 yield together
                 together, logs = [], {content.tenant_id}
         elif isinstance(content, list):
-            names = {(task.tenant_id, task.task_id): task.bot_id for task in content}
-            if not seen.keys().isdisjoint(names):
-                is_repeated = names.items() <= seen.items()
+            calls = {(task.tenant_id, task.task_id): task for task in content}
+            if not seen.keys().isdisjoint(calls):
+                is_repeated = all(_repeats(store, task, seen.get(key)) for key, task in calls.items())
                 if is_repeated and not any(task.members or task.chord_write for task in content):
                     continue
                 yield together
                 together, seen = [], {}
-            seen |= names
+            seen |= calls
         together.append(content)
     if together:
         yield together
+
+
+def _repeats(store: Store, call: NewTask, first: NewTask | None) -> bool:
+    return first is not None and first.bot_id == call.bot_id and not has_other_arguments(store, call, first.message)
 
 
 def _write(
@@ -336,7 +341,8 @@ def _write(
             continue
         if calls:  # One of them may be the signal's recipient.
             stored = enqueue_relayed(store, runtime, calls, opened)
-            for reused in reused_task_ids(store, calls, stored.duplicates, opened):
+            dropped = [call for call in calls if call.task_id in stored.duplicates]
+            for reused in reused_task_ids(store, runtime.checks, dropped, opened):
                 reused.fail(runtime.checks)
             new = [call for call in calls if call.task_id not in stored.duplicates]
             added += [(call, stored.merged.get(call.task_id, call.task_id)) for call in new]

@@ -7,12 +7,14 @@ the grouped writes of workers, for as long as the caller pleases. So a call of `
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from outbox_core.base import OutboxBase
-from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id, require_id
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id, require_id, task_key
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.common.system import retry_transient
@@ -36,11 +38,13 @@ from outbox_core.errors import (
     ContentionError,
     EffectNotFoundError,
     InvalidInputError,
+    OutboxError,
     UnreachableError,
 )
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
 from outbox_core.tasks.sending.reused import read_duplicates
+from outbox_core.tasks.sending.same_arguments import has_other_value
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal, text_of_signals, texts_about
@@ -143,10 +147,10 @@ def send_signal(
 
     def send() -> None:
         recipient = _find(store, tenant_id, task_id, signal.signal_id, within)
-        if recipient.has_signal:
-            _check_name(runtime.checks, signal, recipient.signal_name)
-            return
         tenant = store.tenant(recipient.tenant_id)
+        if recipient.has_signal:
+            _check_received(tenant, runtime.checks, recipient, signal)
+            return
         earlier = undelivered_signals(tenant, recipient.task_id)
         try:
             _require_unfinished(recipient)
@@ -168,27 +172,42 @@ def send_signal(
 
 
 def _was_accepted(store: TenantStore, runtime: Runtime, recipient: Recipient, signal: Signal, within: object) -> bool:
-    """Return whether a call that delivers a signal with this id is stored, and check that signal's name."""
+    """Return whether a call that delivers a signal with this id is stored, and compare the two signals."""
     calls = read_duplicates(store, [_delivery(recipient, signal).task_id], within, with_message=True)
     for call in calls:
         match read_message(call.message).get("args"):
-            case [_task_id, _signal_id, str(name), _value]:
-                _check_name(runtime.checks, signal, name)
+            case [_task_id, _signal_id, str(name), str(value)]:
+                _check_duplicate(runtime.checks, signal, name, value)
             case _:  # It has been erased.
                 pass
     return bool(calls)
 
 
-def _check_name(checks: Checks, signal: Signal, first_name: str) -> None:
+def _check_received(store: TenantStore, checks: Checks, recipient: Recipient, signal: Signal) -> None:
+    """Compare a signal with the one that the task has under its id. A replaced task may keep only that one's name."""
+    first_value = ""
+    if recipient.signal_name == signal.name and not checks.allows(Check.DUPLICATE_DIFFERS, signal.name):
+        with suppress(OutboxError):
+            tasks = store.effects.stored([task_key(recipient.tenant_id, recipient.task_id)]).values()
+            received = [one for task in tasks for one in task.signals.values()]
+            first_value = next((one.value for one in received if one.signal_id == signal.signal_id), "")
+    _check_duplicate(checks, signal, recipient.signal_name, first_value)
+
+
+def _check_duplicate(checks: Checks, signal: Signal, first_name: str, first_value: str) -> None:
+    """The name and the value of the first signal are "" if they are no longer known."""
     if first_name not in {"", signal.name}:
         ReusedId("signal", signal.signal_id, signal.name, first_name).fail(checks)
+    elif has_other_value(signal.value, first_value):
+        detail = f"The signal {signal.name!r} has the signal_id of one with another value"
+        checks.report(Check.DUPLICATE_DIFFERS, signal.name, detail, example=signal.signal_id)
 
 
 def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Signal) -> bool:
     """Store a signal whose transaction has committed. Returns False if the task is done. Safe to repeat."""
     recipient = store.effects.recipient(task_id, signal_id=signal.signal_id)
     if recipient is not None and recipient.has_signal:
-        _check_name(checks, signal, recipient.signal_name)
+        _check_received(store, checks, recipient, signal)
         return True
     if recipient is None or not recipient.open:
         return False

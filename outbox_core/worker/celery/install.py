@@ -20,7 +20,7 @@ from celery.utils.imports import symbol_by_name
 from outbox_core.common.background import in_background
 from outbox_core.common.library_errors import explaining_missing_names
 from outbox_core.engine.model.hints import NoHints
-from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
+from outbox_core.errors import ConfigurationError, OutboxError, StrictModeError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.kinds import all_kinds
 from outbox_core.outbox import Outbox
@@ -380,13 +380,16 @@ class Installation:
             )
 
     def _ensure_schema(self) -> None:
+        from outbox_core.worker.celery.start_checks import check_other_workers
+
         try:
             if steps := self.outbox.ensure_schema(needed_only=True):
                 _logger.info("schema steps applied: %d", len(steps))
+            check_other_workers(self)
             self.outbox.declare_subscriptions()
             # Choose the lifecycle store now. Pool processes inherit the choice without querying PostgreSQL.
             _ = self.outbox.lifecycle
-        except ConfigurationError:
+        except (ConfigurationError, StrictModeError):
             raise
         except UnreachableError as error:
             _logger.warning("the schema could not be ensured (%s); run `outbox schema` once the database is up", error)

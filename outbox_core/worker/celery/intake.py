@@ -87,7 +87,7 @@ class Intake:
                 return None
             serializer = serializer_name(message.content_type)
             text = encode_message(fields, serializer, MAX_CANVAS_BYTES)
-            return Received(task.name, fields["id"], queue, serializer, text, bool(delivery.get("redelivered")))
+            return Received(task.name, fields["id"], queue, serializer, text)
         except Exception as error:  # noqa: BLE001 - Celery's handler reports a malformed message
             self._report(task.name, f"reading it raised {type(error).__name__}")
             return None

@@ -8,7 +8,10 @@ from typing import TYPE_CHECKING, Any
 from celery.concurrency import get_implementation
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.engine.model.workers import CODE_FIELDS
+from outbox_core.errors import OutboxError
 from outbox_core.handlers import registry
+from outbox_core.tasks.awaiting import replies_by_message
 from outbox_core.tasks.periodic.entries import LEFT_TO_BEAT, NOT_DURABLE
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 from outbox_core.tasks.sending.selection import check_ordinary_tasks, durable_names, unused_patterns
@@ -17,14 +20,32 @@ from outbox_core.worker.celery.feeder import can_end_runs
 if TYPE_CHECKING:
     from outbox_core.worker.celery.install import Installation
 
+_MAX_NAMES = 10
+
 _logger = logging.getLogger("tasks.worker")
 
 
 def check_worker(installation: Installation, worker: Any) -> None:
-    """Check the tasks, the schedule and the pool. Raises ConfigurationError, and with `strict` StrictModeError."""
+    """Check the tasks, schedule, pool and backends. Raises ConfigurationError, and with `strict` StrictModeError."""
     check_ordinary_tasks(installation.app)
     _check_entries(installation)
     _check_pool(installation, worker)
+    _check_result_backends(installation)
+
+
+def check_other_workers(installation: Installation) -> None:
+    """Check, in one read, that no live worker is too old to run beside this one. May raise StrictModeError."""
+    checks = installation.tasks.checks
+    if not installation.settings.uses_mongo or checks.allows(Check.UNSUPPORTED_WORKER):
+        return
+    try:
+        workers = installation.outbox.store.workers.all(without=CODE_FIELDS)
+    except OutboxError:  # A worker also starts while MongoDB is down.
+        return
+    if names := sorted(worker.name for worker in workers if worker.alive and not worker.relays_staged):
+        detail = f"workers of 0.4.0 or earlier are running: {', '.join(names[:_MAX_NAMES])}"
+        checks.fail_definition(Check.UNSUPPORTED_WORKER, "", detail)
+        checks.forget(Check.UNSUPPORTED_WORKER, "")  # They may stop before this worker does.
 
 
 def warn_of_mistakes(installation: Installation) -> None:
@@ -49,6 +70,16 @@ def _check_entries(installation: Installation) -> None:
         if entry.skipped:
             detail = f"{entry.warning}; {LEAVE_TO_BEAT}"
             installation.tasks.checks.fail_definition(Check.OVERRIDE_SKIPPED, entry.task_name, detail)
+
+
+def _check_result_backends(installation: Installation) -> None:
+    """Refuse `rpc://`. Where that only warns, the run does so, because its call may have `ignore_result`."""
+    checks = installation.tasks.checks
+    for name in durable_names(installation.app):
+        task = installation.app.tasks[name]
+        is_refused = checks.refuses(Check.RESULT_NEEDS_BROKER, name)
+        if is_refused and not task.ignore_result and replies_by_message(task.backend):
+            checks.fail_definition(Check.RESULT_NEEDS_BROKER, name, f"task {name} is durable, and uses rpc://")
 
 
 def _check_pool(installation: Installation, worker: Any) -> None:
