@@ -118,8 +118,8 @@ class TaskMethods(OutboxBase):
             if events:
                 self._store_events(events, within)
             dropped = [task for task in tasks if task.task_id in (duplicates or ())]
-            app = getattr(self.runtime.tasks, "app", None)
-            for reused in reused_task_ids(self.store, self.runtime.checks, dropped, within, app):
+            decode = getattr(self.runtime.tasks, "decode", None)  # An outbox without an app has none.
+            for reused in reused_task_ids(self.store, self.runtime.checks, dropped, within, decode):
                 reused.fail(self.runtime.checks)
         return duplicates
 

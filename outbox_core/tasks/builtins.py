@@ -323,7 +323,8 @@ def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> 
     if is_taken and not (request.chain or request.callbacks):
         run = self.attempt.run
         dropped = NewTask(tenant_id=run.effect.tenant_id, task_id=task_id, bot_id=bot_id, message=run.call.message)
-        for reused in reused_task_ids(self.app.outbox.store, run.runtime.checks, [dropped], None, self.app):
+        outbox = self.app.outbox
+        for reused in reused_task_ids(outbox.store, run.runtime.checks, [dropped], None, outbox.tasks.decode):
             reused.fail(run.runtime.checks)
         return  # Nothing follows it, so the stored task stands for it.
     with suppress(Exception):  # The backend may be down or disabled.

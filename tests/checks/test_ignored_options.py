@@ -90,7 +90,7 @@ def test_ignored_option_passes_for_a_stamp_and_for_celerys_options_of_a_call(sho
 
 def test_batch_with_debounce_fires_for_a_task_and_for_a_call(shop):
     with shop.failing("batch-with-debounce:shop.work", "Batch(wait="):
-        shop.task(batch=Batch(), debounce=30, unique_key=str, on=Match(types=["order.placed"]))
+        shop.task(batch=Batch(), debounce=30, unique_key=lambda event: event, on=Match(types=["paid"]))
     task = shop.task("shop.other", batch=Batch())
     with shop.failing("batch-with-debounce:shop.other"):
         task.apply_async((1,), debounce=30, unique_key="a")

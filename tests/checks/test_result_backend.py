@@ -31,7 +31,7 @@ def test_result_needs_broker_fires_when_a_worker_starts_under_0_7(tmp_path, mong
     with deployment(tmp_path, mongo_server, backend="rpc://") as shop:
         append(shop, "app.outbox_installation.tasks.checks.configure(strict='0.7', allow=[])\n")
         worker = shop.celery("worker", ready="[result-needs-broker:")
-        assert worker.process.wait(20) != 0
+        wait_until(worker.poll, 20, "the worker exits with an error")
 
 
 def test_result_needs_broker_passes_under_0_7_for_tasks_that_ignore_their_results(tmp_path, mongo_server):

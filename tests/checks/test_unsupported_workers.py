@@ -4,6 +4,7 @@ import pytest
 
 from tests.tasks.deployment import deployment
 from tests.tasks.test_services import report
+from tests.waiting import wait_until
 from tests.worker.test_silent_broker import append
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("T29")]
@@ -31,7 +32,7 @@ def test_unsupported_worker_fires_and_stops_the_start_under_0_7(shop):
     set_strict(shop, "0.7")
     add_worker(shop, "old@host", is_old=True)
     worker = shop.celery("worker", ready="[unsupported-worker]")
-    assert worker.process.wait(20) != 0
+    wait_until(worker.poll, 20, "the worker exits with an error")
 
 
 def test_unsupported_worker_fires_as_a_warning_with_strict(shop):

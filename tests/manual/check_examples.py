@@ -180,10 +180,11 @@ EXAMPLES = {
         pay.delay(17)
     """),
     "override-skipped": example("""
+        user = ContextVar("user")  # Only web requests set it.
+
         class Audited(Task):
             def apply_async(self, *args, **options):
-                print("calling", self.name)
-                return super().apply_async(*args, **options)
+                return super().apply_async(*args, **options, headers={"user": user.get()})
 
         @app.task(base=Audited, on=Match(types=["order.placed"]))
         def notify(event): ...

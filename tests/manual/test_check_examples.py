@@ -2,6 +2,7 @@
 
 import time
 import warnings
+from contextvars import ContextVar
 
 import pytest
 from celery import Task
@@ -10,10 +11,11 @@ from pydantic import BaseModel, Field
 from outbox_core import Batch, Match, install, observer
 from outbox_core.common.check_catalogue import Check
 from outbox_core.handlers import observers
+from outbox_core.operations.doctor import Doctor
 from outbox_core.settings import Settings
 from outbox_core.tasks import results
+from outbox_core.tasks.dependencies import dependencies
 from tests.checks.conftest import make_shop  # noqa: F401 - a fixture
-from tests.checks.installed import doctors_checks
 from tests.checks.named import services
 from tests.manual.check_examples import EXAMPLES
 from tests.tasks.sql.conftest import admin, connection, server  # noqa: F401 - fixtures
@@ -34,12 +36,17 @@ def ship(_order_id):
     raise ConnectionError
 
 
+def doctors_text(app):
+    doctor = Doctor(app.outbox, "worker", lambda _: [], code=dependencies(app))
+    return dict(doctor.results())["checks"].text
+
+
 def assert_fails(check_id, app, run_tasks, **own_names):
     """Run an example with the names that the page's introduction describes, and then the tasks that it has called."""
     reports = []
-    names = {one.__name__: one for one in (Task, BaseModel, Field, Batch, Match, install, observer, time, ship)}
+    names = {one.__name__: one for one in (ContextVar, Task, BaseModel, Field, Batch, Match, install, observer, time)}
     names |= {"__name__": "shop", "app": app, "outbox": app.outbox, "run_tasks": run_tasks, **own_names}
-    names |= {"refund": str, "save_page": str, "run_doctor": lambda: reports.append(doctors_checks(app.outbox).text)}
+    names |= {"ship": ship, "refund": str, "save_page": str, "run_doctor": lambda: reports.append(doctors_text(app))}
     names["mail"] = app.task(mail, name="shop.mail", shared=False)
     task = app.task
     # Otherwise Celery would add the example's tasks to the apps of all later tests.

@@ -9,6 +9,7 @@ from outbox_core.tasks.registry import handlers_of
 from outbox_core.tasks.running.worker_state import WorkerState
 from outbox_core.tasks.sending.routing import default_queue_of
 from outbox_core.tasks.sending.selection import can_run_stored, patterns_of, stored_names
+from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
@@ -27,6 +28,10 @@ class AppTasks(WorkerState):
         self.app = app
         self._handlers: dict[str, Handler] = {}
         self._keys: tuple[object, list[str]] = (None, [])
+
+    def decode(self, message: str) -> dict[str, Any]:
+        """Return the fields of a stored call. Raises ContentDisallowed unless the app accepts its format."""
+        return decode_message(message, self.app, "json")
 
     def get(self, bot_id: str, /) -> Handler | None:
         """Return the handler of the task with this bot id, or None. `durable=` decides only what is stored."""

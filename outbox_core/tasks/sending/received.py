@@ -86,7 +86,7 @@ def _check_duplicate(app: Any, call: NewTask, stored: StoredEffect, *, is_droppe
     """Report a message that is not a repetition of the stored call with its id."""
     if not is_dropped and stored.name == call.bot_id:
         return
-    if reused := compare_duplicate(app.outbox.store, checks_of(app), call, stored, app):
+    if reused := compare_duplicate(app.outbox.store, checks_of(app), call, stored, app.outbox.tasks.decode):
         reused.report(checks_of(app))
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import is_built_in, task_key
@@ -17,14 +17,15 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Store, TenantStore
+    from outbox_core.tasks.sending.same_arguments import Decode
 
 
 def reused_task_ids(
-    store: Store, checks: Checks, calls: Sequence[NewTask], within: object, app: Any = None
+    store: Store, checks: Checks, calls: Sequence[NewTask], within: object, decode: Decode | None = None
 ) -> list[ReusedId]:
     """Return the dropped calls whose ids belong to other tasks, and report those that have other arguments.
 
-    Without calls, nothing is read. `app` is needed to compare arguments that are not JSON.
+    Without calls, nothing is read. `decode` is needed to compare arguments that are not JSON.
     """
     dropped = [call for call in calls if not is_built_in(call.bot_id)]
     stored = {}
@@ -33,26 +34,23 @@ def reused_task_ids(
         for task in read_duplicates(store.tenant(tenant_id), task_ids, within, with_message=True):
             stored[task.effect_id] = task
     pairs = ((call, stored.get(task_key(call.tenant_id, call.task_id))) for call in dropped)
-    return [reused for call, task in pairs if task and (reused := compare_duplicate(store, checks, call, task, app))]
+    return [reused for call, task in pairs if task and (reused := compare_duplicate(store, checks, call, task, decode))]
 
 
-def compare_duplicate(store: Store, checks: Checks, call: NewTask, stored: StoredEffect, app: Any) -> ReusedId | None:
+def compare_duplicate(
+    store: Store, checks: Checks, call: NewTask, stored: StoredEffect, decode: Decode | None
+) -> ReusedId | None:
     """Return the reused id if a dropped call is for another task than the stored one. Report other arguments."""
     if stored.is_replacement or is_built_in(stored.name):  # It has taken over the id from an unknown call.
         return None
     if stored.name != call.bot_id:
         return ReusedId("task", call.task_id, call.bot_id, stored.name)
-    if has_first_arguments(stored):
-        check_arguments(store, checks, call, stored.message, app)
-    return None
-
-
-def check_arguments(store: Store, checks: Checks, call: NewTask, first_message: str, app: Any = None) -> None:
-    """Report a dropped call whose arguments differ from those of the first call with its id."""
     name = call.bot_id
-    if not checks.allows(Check.DUPLICATE_DIFFERS, name) and has_other_arguments(store, call, first_message, app):
+    is_compared = has_first_arguments(stored) and not checks.allows(Check.DUPLICATE_DIFFERS, name)
+    if is_compared and has_other_arguments(store, call, stored.message, decode):
         detail = f"task {name}: a call has the task_id of one with other arguments"
         checks.report(Check.DUPLICATE_DIFFERS, name, detail, example=call.task_id)
+    return None
 
 
 def read_duplicates(

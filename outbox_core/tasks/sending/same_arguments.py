@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-from functools import partial
+import pickle
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.model.call_messages import ENCODED
 from outbox_core.engine.model.chunks import chunk_ids, is_large, joined
 from outbox_core.engine.model.states import REPLAY, RERUN
 from outbox_core.tasks.display import PARAMETERS
-from outbox_core.tasks.serialization import decode_message, dump_body, serializer_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -18,6 +17,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Store
+
+    Decode = Callable[[str], Mapping[str, Any]]
 
 
 def has_first_arguments(task: StoredEffect) -> bool:
@@ -29,25 +30,23 @@ def has_first_arguments(task: StoredEffect) -> bool:
     return not (task.retries or was_restarted or task.debounce_key or task.is_erased)
 
 
-def has_other_arguments(store: Store, call: NewTask, first_message: str, app: Any = None) -> bool:
+def has_other_arguments(store: Store, call: NewTask, first_message: str, decode: Decode | None = None) -> bool:
     """Return whether a call's arguments certainly differ from those in a message. Never raises.
 
-    Without `app`, only JSON is read, so no code of the application runs.
+    Without `decode`, only JSON is read, so no code of the application runs.
     """
     if call.message == first_message:
         return False
     try:
         texts = _with_large_values(store, call, [call.message, first_message])
         requests = [json.loads(text) for text in texts]
-        serializer = "json"
         if any(ENCODED in request for request in requests):
-            if app is None:
+            if decode is None:
                 return False
-            serializer = serializer_name(texts[0], app, app.conf.task_serializer)
-            requests = [decode_message(text, app, serializer) for text in texts]
+            requests = [decode(text) for text in texts]
         parameters = max((request.get(PARAMETERS, ()) for request in requests), key=len)
         new, first = (_by_name(request, parameters) for request in requests)
-        return not _is_same(new, first, partial(dump_body, serializer=serializer))
+        return not _is_same(new, first)
     except Exception:  # noqa: BLE001 - a chunk may be unreadable, and decoders and comparisons are user code
         return False
 
@@ -55,7 +54,7 @@ def has_other_arguments(store: Store, call: NewTask, first_message: str, app: An
 def has_other_value(text: str, first_text: str) -> bool:
     """Return whether two JSON texts certainly have different values."""
     try:
-        return not _is_same(json.loads(text), json.loads(first_text), json.dumps)
+        return not _is_same(json.loads(text), json.loads(first_text))
     except (ValueError, RecursionError):
         return False
 
@@ -75,12 +74,12 @@ def _by_name(request: Mapping[str, Any], parameters: Sequence[str]) -> tuple[obj
     return list(args[len(parameters) :]), {**named, **request["kwargs"]}
 
 
-def _is_same(one: object, other: object, encode: Callable[[object], object]) -> bool:
-    """Values such as NaN are unequal to their copies, so their encoded forms are compared too."""
+def _is_same(one: object, other: object) -> bool:
+    """Values such as NaN are unequal to their copies, so their pickled forms are compared too."""
     if one == other:
         return True
     if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_is_same(one[key], other[key], encode) for key in one)
+        return one.keys() == other.keys() and all(_is_same(one[key], other[key]) for key in one)
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(_is_same(*pair, encode) for pair in zip(one, other, strict=True))
-    return encode(one) == encode(other)
+        return len(one) == len(other) and all(_is_same(*pair) for pair in zip(one, other, strict=True))
+    return pickle.dumps(one) == pickle.dumps(other)
