@@ -1,4 +1,4 @@
-"""A worker stops while Redis lacks the record of a message that it has received, or its acknowledgement."""
+"""A worker ends while Redis lacks the record of a message that it has received, or its acknowledgement."""
 
 import json
 import signal
@@ -94,7 +94,7 @@ def test_a_prefetched_message_runs_once_and_continues_its_chain(shop, server):
     assert ordinary_runs(shop) == Counter([0, 1])
 
 
-def test_a_message_that_has_run_is_not_stored(shop, server):
+def test_a_message_that_has_run_is_not_published_again(shop, server):
     ordinary(shop, 0).delay()
     server.rename("celery", "held")
     worker = shop.worker()
@@ -102,7 +102,8 @@ def test_a_message_that_has_run_is_not_stored(shop, server):
         server.rename("held", "celery")
         wait_until(lambda: ordinary_runs(shop), 20, "the task runs")
         worker.stop()
-    assert stored(shop, "outbox.publish") == server.hlen("unacked") == server.llen("celery") == 0
+    assert stored(shop, "outbox.publish") == stored(shop, "outbox.publish", revoked=True)
+    assert server.hlen("unacked") == server.llen("celery") == 0
 
 
 def test_a_refused_acknowledgement_is_tried_again_when_the_worker_stops(shop, server):
@@ -115,3 +116,48 @@ def test_a_refused_acknowledgement_is_tried_again_when_the_worker_stops(shop, se
         wait_until(lambda: server.info("commandstats")["cmdstat_zrem"]["rejected_calls"] >= 2, what="its first retry")
     worker.stop()
     assert server.hlen("unacked") == server.llen("celery") == 0
+
+
+def receive_while_full(shop, server, worker):
+    """Let the worker receive the messages in the list "held". Call this while Redis is full."""
+    server.rename("held", "celery")
+    await_log(worker, REFUSED)
+    wait_until(lambda: stored(shop, "outbox.publish"), 20, "the message is stored")
+
+
+def test_a_message_of_a_killed_worker_runs_after_the_visibility_timeout(prepare):  # noqa: F811 - the fixture
+    shop = prepare(backend=None, task_ignore_result=True, broker_transport_options={"visibility_timeout": 10})
+    append(shop, TASKS)
+    shop.app.outbox.ensure_schema()
+    ordinary(shop, 0).delay()
+    with redis.Redis.from_url(shop.redis.url) as server:
+        server.rename("celery", "held")
+        worker = shop.worker("-c1")
+        start_gated(shop)
+        with full(shop):
+            receive_while_full(shop, server, worker)
+            worker.kill()
+    assert not ordinary_runs(shop)
+    (shop.folder / "gate").touch()
+    shop.worker()
+    wait_until(lambda: ordinary_runs(shop), RETRIED_S, "the task runs")
+    assert ordinary_runs(shop) == Counter([0])
+
+
+@pytest.mark.parametrize("recovers", [True, False], ids=["recorded", "acknowledged"])
+def test_a_stored_message_is_not_published_once_it_is_recorded_or_acknowledged(shop, server, recovers):
+    (ordinary(shop, 0) | ordinary(shop, 1)).delay()
+    server.rename("celery", "held")
+    worker = shop.worker("-c1")
+    start_gated(shop)
+    with full(shop):
+        receive_while_full(shop, server, worker)
+        if recovers:
+            server.config_set("maxmemory", 0)
+        else:
+            (shop.folder / "gate").touch()
+        wait_until(lambda: stored(shop, "outbox.publish", revoked=True), 20, "the copy is revoked")
+    (shop.folder / "gate").touch()
+    wait_until(lambda: len(ordinary_runs(shop)) == 2, RETRIED_S, "the chain runs")
+    wait_until(lambda: not stored(shop, "outbox.publish", state={"$ne": "done"}), RETRIED_S, "no call is left")
+    assert ordinary_runs(shop) == Counter([0, 1])

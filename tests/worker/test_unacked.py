@@ -34,6 +34,13 @@ class Server:
         return call
 
 
+class Copies(dict):
+    keep = dict.__setitem__
+
+    def release(self, tag):
+        self.pop(tag, None)
+
+
 @pytest.fixture
 def server(monkeypatch):
     monkeypatch.setattr(unacked, "_RETRY_S", 0.01)
@@ -43,7 +50,7 @@ def server(monkeypatch):
 
 
 def test_the_writes_of_a_message_keep_their_order_through_a_silence(server):
-    writes = UnackedWrites(server.call_or_skip)
+    writes = UnackedWrites(server.call_or_skip, Copies())
     server.is_silent = True
     writes.add("a", server.write("add"), "message")
     writes.requeue("a", server.write("requeue"))
@@ -53,7 +60,7 @@ def test_the_writes_of_a_message_keep_their_order_through_a_silence(server):
 
 
 def test_a_refused_message_stops_the_intake_until_it_is_recorded(server):
-    writes = UnackedWrites(server.call_or_skip)
+    writes = UnackedWrites(server.call_or_skip, Copies())
     server.refused.add("add")
     writes.add("a", server.write("add"), "message")
     assert writes.has_refused_message()
@@ -63,7 +70,7 @@ def test_a_refused_message_stops_the_intake_until_it_is_recorded(server):
 
 
 def test_a_message_that_is_acknowledged_is_no_longer_recorded(server):
-    writes = UnackedWrites(server.call_or_skip)
+    writes = UnackedWrites(server.call_or_skip, Copies())
     server.refused.add("add")
     writes.add("a", server.write("add"), "message")
     writes.remove("a", server.write("remove"))
@@ -72,7 +79,7 @@ def test_a_message_that_is_acknowledged_is_no_longer_recorded(server):
 
 
 def test_a_write_that_keeps_failing_is_kept_and_delays_no_other(server):
-    writes = UnackedWrites(server.call_or_skip)
+    writes = UnackedWrites(server.call_or_skip, Copies())
     server.is_silent = True
     server.refused.add("first")
     writes.requeue("a", server.write("first"))
@@ -84,7 +91,7 @@ def test_a_write_that_keeps_failing_is_kept_and_delays_no_other(server):
 
 
 def test_a_silence_does_not_end_a_refusal(server):
-    writes = UnackedWrites(server.call_or_skip)
+    writes = UnackedWrites(server.call_or_skip, Copies())
     server.refused.add("add")
     writes.add("a", server.write("add"), "message")
     server.is_silent = True
@@ -96,13 +103,16 @@ def test_a_silence_does_not_end_a_refusal(server):
     assert is_refused
 
 
-def test_finishing_returns_only_the_unfinished_messages_that_are_not_recorded(server):
-    writes = UnackedWrites(server.call_or_skip)
+def test_only_the_unfinished_messages_that_are_not_recorded_have_copies(server):
+    copies = Copies()
+    writes = UnackedWrites(server.call_or_skip, copies)
     server.refused |= {"add", "remove", "requeue"}
     for tag in ("waiting", "done", "rejected"):
         writes.add(tag, server.write("add"), tag)
     writes.remove("done", server.write("remove"))
     writes.requeue("rejected", server.write("requeue"))
     writes.requeue("recorded", server.write("requeue"))
-    assert sorted(writes.finish()) == ["rejected", "waiting"]
-    assert writes.finish() == []
+    assert sorted(copies) == ["rejected", "waiting"]
+    server.refused.clear()
+    writes.finish()
+    assert not copies

@@ -15,7 +15,7 @@ from outbox_core.worker.celery.internals.kombu_redis import guard_redis_connecti
 from outbox_core.worker.celery.internals.redis_py import redis_error
 from outbox_core.worker.celery.publishing import Publisher
 from outbox_core.worker.celery.silence import BrokerSilence, may_wait
-from outbox_core.worker.celery.unrecorded import store_unrecorded
+from outbox_core.worker.celery.unrecorded import StoredCopies
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,6 +36,7 @@ class BrokerGuard:
         self._consumer = consumer = feeder.consumer
         self._loop_thread = None if consumer.hub is None else threading.get_ident()
         self._silences: dict[object, BrokerSilence] = {}
+        self._copies = StoredCopies(consumer.app)
         wrap_connecting(consumer, self._connect)
         if is_redis(consumer.conninfo):
             guard_redis_replies(consumer)
@@ -43,10 +44,10 @@ class BrokerGuard:
             guard_amqp_steps(consumer, Publisher)
 
     def close(self) -> None:
-        """Send the acknowledgements that Redis lacks, and store the unfinished messages that it has no copy of."""
+        """Send the acknowledgements that Redis lacks, and hand over the unfinished messages that it has no copy of."""
         for silence in list(self._silences.values()):
-            for message in silence.finish_writes():
-                store_unrecorded(self._consumer.app, message)
+            silence.finish_writes()
+        self._copies.close()
 
     def _connect(self, connect: Callable[[Any], Any], connection: Any) -> Any:
         watch_connection(connection)
@@ -64,7 +65,8 @@ class BrokerGuard:
         """Return the state of the Redis server that a connection uses now."""
         server = (connection.hostname, connection.port) if _has_alternatives(connection) else None
         if server not in self._silences:
-            self._silences.setdefault(server, BrokerSilence(connection.get_transport_cls().connection_errors))
+            errors = connection.get_transport_cls().connection_errors
+            self._silences.setdefault(server, BrokerSilence(errors, self._copies))
         return self._silences[server]
 
     def _fail_over_if_due(self, connection: Any) -> None:

@@ -20,6 +20,8 @@ from outbox_core.worker.celery.unacked import UnackedWrites
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from outbox_core.worker.celery.unrecorded import StoredCopies
+
 _logger = logging.getLogger("outbox.dispatcher")
 
 _SLOW_S = 2.0
@@ -52,9 +54,10 @@ class BrokerSilence:
     `count` is the number of silences so far. A socket that is older than the last one may never answer again.
     """
 
-    def __init__(self, errors: Sequence[type[Exception]]) -> None:
+    def __init__(self, errors: Sequence[type[Exception]], copies: StoredCopies) -> None:
         self.is_silent = False
         self.count = 0
+        self._copies = copies
         self._timeout = redis_error(errors, "TimeoutError")
         self._errors = (redis_error(errors, "ConnectionError"), self._timeout)
         self._ping: Callable[[], object] = lambda: None
@@ -99,13 +102,14 @@ class BrokerSilence:
 
     def unacked_writes(self) -> UnackedWrites:
         """Return a new channel's writes to the record of unacknowledged messages."""
-        writes = UnackedWrites(self.call_or_skip)
+        writes = UnackedWrites(self.call_or_skip, self._copies)
         self._writes.add(writes)
         return writes
 
-    def finish_writes(self) -> list[Any]:
-        """Try all channels' waiting writes for the last time, and return the messages that Redis has no copy of."""
-        return [message for writes in list(self._writes) for message in writes.finish()]
+    def finish_writes(self) -> None:
+        """Try all channels' waiting writes for the last time."""
+        for writes in list(self._writes):
+            writes.finish()
 
     def _begin(self, ping: Callable[[], object]) -> None:
         with self._lock:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import logging
 import threading
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.engine.dispatch.loop import IDLE, Loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from outbox_core.worker.celery.unrecorded import StoredCopies
 
 _logger = logging.getLogger("outbox.dispatcher")
 
@@ -22,18 +24,20 @@ _RETRY_S = 0.5
 
 class _Write(NamedTuple):
     call: Callable[[], object]
-    message: Any = None
+    message: object = None
     """The message that the call adds to the record, if it does."""
 
 
 class UnackedWrites:
     """One channel's writes. Those of one message stay in order, and must be safe to repeat.
 
-    `call_or_skip` makes a call unless the broker is silent, and returns whether it did.
+    `call_or_skip` makes a call unless the broker is silent, and returns whether it did. `copies` keeps the
+    messages that are not recorded yet.
     """
 
-    def __init__(self, call_or_skip: Callable[[Callable[[], object]], bool]) -> None:
+    def __init__(self, call_or_skip: Callable[[Callable[[], object]], bool], copies: StoredCopies) -> None:
         self._call_or_skip = call_or_skip
+        self._copies = copies
         self._waiting: dict[str, list[_Write]] = {}
         """The writes that Redis has not taken, by delivery tag."""
         self._refused_tags: set[str] = set()
@@ -57,25 +61,26 @@ class UnackedWrites:
 
     def remove(self, tag: str, call: Callable[[], object]) -> None:
         """Remove a message from the record. If that still lacks the message, it need not be added any more."""
+        self._copies.release(tag)
         self._write(tag, _Write(call), replaces=True)
 
-    def finish(self) -> list[Any]:
-        """Try the waiting writes for the last time, and return the messages that Redis still has no copy of."""
+    def finish(self) -> None:
+        """Try the waiting writes for the last time."""
         self._retrier.stop()
         with self._retrying:
             for tag in list(self._waiting):
                 while tag in self._waiting and self._retry_first(tag):
                     pass
             with self._lock:
-                unwritten = [write for writes in self._waiting.values() for write in writes]
                 self._waiting.clear()
-        return [write.message for write in unwritten if write.message is not None]
 
     def _write(self, tag: str, write: _Write, *, replaces: bool) -> None:
         with self._lock:
             is_first = tag not in self._waiting
         if is_first and self._attempt(tag, write):
             return
+        if write.message is not None:
+            self._copies.keep(tag, write.message)
         with self._lock:
             earlier = [] if replaces else self._waiting.get(tag, [])
             self._waiting[tag] = [*earlier, write]
@@ -96,6 +101,8 @@ class UnackedWrites:
         """Try a message's first waiting write. The message then goes last, so that it delays no other."""
         write = self._waiting[tag][0]
         is_written = self._attempt(tag, write)
+        if is_written and write.message is not None:
+            self._copies.release(tag)
         with self._lock:
             rest = [one for one in self._waiting.pop(tag) if not (is_written and one is write)]
             if rest:
