@@ -88,7 +88,7 @@ class ChordReopened:
 
 @dataclass(frozen=True, slots=True)
 class ChordKept:
-    """A request to keep a chord's documents for `keep` from now, because its results are still needed."""
+    """A request to keep a chord's documents for at least `keep` from now, because its results are still needed."""
 
     chord_id: str
     keep: timedelta

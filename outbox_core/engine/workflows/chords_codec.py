@@ -46,6 +46,8 @@ class ChordUpdate(NamedTuple):
     key: str | None
     values: Mapping[str, Any]
     on_insert: Mapping[str, Any]
+    condition: Mapping[str, Any] = {}
+    """A filter that limits an update of every document."""
 
 
 def chord_key(tenant_id: str, chord_id: str, task_id: str = "#") -> str:
@@ -87,7 +89,8 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
                 )
             yield ChordUpdate(chord_id, None, {"expires_at": None}, {})
         case ChordKept(_, keep):
-            yield ChordUpdate(chord_id, None, {"expires_at": now + keep}, {})
+            expires_earlier = {"expires_at": {"$lt": now + keep}}
+            yield ChordUpdate(chord_id, None, {"expires_at": now + keep}, {}, expires_earlier)
         case _:
             assert_never(write)
 

@@ -135,7 +135,7 @@ def _chord_writes(tasks: Sequence[NewTask], now: datetime) -> list[UpdateOne | U
             operators = {"$set": change.values, "$setOnInsert": change.on_insert}
             update = {name: fields for name, fields in operators.items() if fields}
             if change.key is None:
-                writes.append(UpdateMany(own, update, hint="by_chord"))
+                writes.append(UpdateMany({**own, **change.condition}, update, hint="by_chord"))
             else:
                 writes.append(UpdateOne({"_id": change.key, **own}, update, upsert=True, hint=BY_ID))
     return writes
