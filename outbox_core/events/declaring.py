@@ -215,9 +215,8 @@ class SubscriptionSync:
         if old is not None and old.state is DeclarationState.REMOVED and not self._is_new:
             return old
         if old is None or old.state not in IN_USE:
-            new = replace(own, catch_up=catch_up())
-            rev = old.rev if old else 0
-            return self._activated(Declaration(new, DeclarationState.WAITING, rev=rev, service=self._runtime.service))
+            new = replace(own, catch_up=catch_up(), created_at=self._store.maintenance.now())
+            return Declaration(new, DeclarationState.ACTIVE, rev=old.rev if old else 0, service=self._runtime.service)
         matches = old.subscription.matches
         if own.match not in matches:
             matches = (own.match, *matches)
@@ -225,6 +224,7 @@ class SubscriptionSync:
         return replace(_with_matches(old, matches), is_task_deleted=False, service=service)
 
     def _activated(self, declaration: Declaration) -> Declaration:
+        """Return a declaration that has begun. Only an earlier release can have stored one that is waiting."""
         if declaration.state is DeclarationState.WAITING:
             begun = replace(declaration.subscription, created_at=self._store.maintenance.now())
             return replace(declaration, subscription=begun, state=DeclarationState.ACTIVE)
