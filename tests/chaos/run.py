@@ -61,7 +61,7 @@ SETTINGS = {
     "OUTBOX_CONSUMER_IDLE_CAP": "3s",
 }
 PACE_S = 0.4
-FENCED_LINE = "was claimed by another worker"
+FENCED_LINE = "; nothing is written"  # Earlier releases begin this line with other words.
 STANDSTILL_LEASES = 3
 """For how many of the longest leases nothing may come to its end once all is healed: one for who died last, one for who
 died of it, one for polls and ticks. How long what has gathered takes is a matter of the machine."""

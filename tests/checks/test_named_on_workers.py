@@ -67,7 +67,7 @@ def test_several_workers_order_and_merge_calls_by_name(shop):
     assert [one.get(30) for one in merged] == [4] * 5
     assert noted(shop, "index", "home") == [[4]]
     logs = "".join(worker.log.read_text() for worker in workers)
-    assert "claimed by another worker" not in logs
+    assert "no longer claimed by this run" not in logs
     assert "lost its claim" not in logs
     assert logs.count("Task tasks.book[") == 2 * 40  # Each was received once, and succeeded.
 

@@ -217,7 +217,7 @@ class OutcomeWriter:
         """Count and log a job whose claim was lost."""
         self.fenced_out += 1
         self._runtime.meters.count(Count.FENCED_OUT)
-        _warn(job, "was claimed by another worker; nothing is written")
+        _warn(job, "is no longer claimed by this run; nothing is written")
 
     def _pass_on(self, written: Sequence[Finished]) -> None:
         """Announce the work that these outcomes made due, and give their ordering keys to the next effects."""

@@ -745,7 +745,7 @@ def test_a_transactional_bot_whose_claim_is_lost_does_not_run_and_the_loss_is_re
     assert harness.row(effect_id)["claim_id"] == "another"
     assert report is not None
     assert (report.settled, report.fenced_out) == (0, 1)
-    assert f"effect {effect_id} was claimed by another worker; nothing is written" in caplog.text
+    assert f"effect {effect_id} is no longer claimed by this run; nothing is written" in caplog.text
 
 
 @pytest.mark.promise("E37")
