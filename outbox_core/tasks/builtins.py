@@ -141,7 +141,7 @@ def register_builtins(app: Any) -> None:
     brief = {"outbox_keep": SHORTEST_RETENTION}  # For tasks that carry another task's data, which must not outlast it.
     app.task(name=CHECK, autoretry_for=(TransientError,), **plain)(_check_chord)
     app.task(name=END, autoretry_for=(TransientError,), **plain)(_end_chord)
-    app.task(name=PUBLISH, autoretry_for=_PUBLISH_ERRORS, retry_backoff_max=30, **quiet)(_publish)
+    app.task(name=PUBLISH, autoretry_for=_PUBLISH_ERRORS, retry_backoff_max=10, **quiet)(_publish)
     app.task(name=FAIL_CANVAS, serializer="json", **quiet, **brief)(_fail_canvas)
     app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet, **brief)(_store_result)
     app.task(name=DELIVER, autoretry_for=(TransientError,), **plain, **brief)(_deliver)

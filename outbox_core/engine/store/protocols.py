@@ -233,7 +233,7 @@ class EffectWriter(Protocol):
         """Return the given tasks that are pending and have steps, omitting revoked, unique and malformed ones."""
 
     def unread_signals(self, effect_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
-        """Return, by task id, the names of the signals that these tasks have ended without reading, if any."""
+        """Return, by effect id, the names of the signals that these tasks have ended without reading, if any."""
 
     def unblock(self, effect_ids: Collection[str] = (), announce: Callable[[DueEffect], object] = ...) -> Unblocked:
         """Make the first blocked effect of each free ordering key pending, for up to COMMAND_ROWS changed keys.

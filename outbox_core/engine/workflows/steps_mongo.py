@@ -142,13 +142,13 @@ class StepWrites(EffectCollections):
     def unread_signals(self, effect_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
         query = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants, "received": {"$gt": 0}}
         unread = {}
-        for task in self._read(query, ["event_id", "state", "outcome", "done_at", *WORKFLOW_FIELDS]):
+        for task in self._read(query, ["state", "outcome", "done_at", *WORKFLOW_FIELDS]):
             if task.get("state") != State.DONE or StoredEffect(task).is_continued:
                 continue
             with suppress(ValueError):
                 workflow = decode_workflow(task) or Workflow()
-                unread[task["event_id"]] = [signal.name for signal in workflow.unread_signals()]
-        return {task_id: names for task_id, names in unread.items() if names}
+                unread[task["_id"]] = [signal.name for signal in workflow.unread_signals()]
+        return {effect_id: names for effect_id, names in unread.items() if names}
 
     def count_in_key(self, key: str) -> int:
         own = {"tenant_id": self._tenant, "ordering_key": key}

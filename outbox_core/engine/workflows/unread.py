@@ -6,7 +6,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import task_key
+from outbox_core.common.ids import split_key, task_key
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ def report_unread_signals(store: EngineTenant, task_ids: Sequence[str]) -> None:
 def log_unread(effects: EffectWriter, effect_ids: Sequence[str]) -> None:
     """Log the unread signals of ended tasks, which may belong to several tenants. A TransientError is ignored."""
     with suppress(TransientError):
-        for task_id, names in effects.unread_signals(effect_ids).items():
+        for effect_id, names in effects.unread_signals(effect_ids).items():
+            task_id = split_key(effect_id)[-1]
             listed = ", ".join(map(repr, dict.fromkeys(names)))
             _log.warning("task %s has ended without reading %d of its signals: %.500s", task_id, len(names), listed)
