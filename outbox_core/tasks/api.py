@@ -40,7 +40,7 @@ from outbox_core.tasks.sql.rows import (
     texts_about,
     texts_of_keys,
 )
-from outbox_core.tasks.steps.outside import should_send
+from outbox_core.tasks.steps.outside import should_revoke
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -193,7 +193,7 @@ class TaskMethods(OutboxBase):
             raise ConfigurationError(
                 "a revocation is stored in MongoDB, but only PostgreSQL is configured: set OUTBOX_MONGO_URL"
             )
-        if not should_send("a revocation", has_id=True):
+        if not should_revoke():
             return []
         valid = valid_task_ids(_require_ids(task_ids))
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id

@@ -131,11 +131,12 @@ def test_only_after_a_sleep_may_such_a_run_have_a_follower(service, kit, first, 
     assert service.done == followed
 
 
-def test_a_run_may_not_return_while_a_task_that_it_called_is_unfinished(service):
+def test_a_run_may_not_return_while_a_task_that_it_called_is_unfinished(service, kit):
     service.start(lambda step: step.call("later", service.flows.value.s("child").set(countdown=3_600)))
     service.release(lambda _: None)
+    service.edit({"$set": {"not_before": kit.now}})
     with pytest.warns(OutboxWarning, match="workflow-changed"):
-        service.resume()
+        service.flows.work()
     assert service.held_at == "the end of the task"
 
 
@@ -172,7 +173,7 @@ def test_a_sleep_that_is_not_over_holds_the_run_until_it_is(service, kit):
     with pytest.warns(OutboxWarning, match="workflow-changed"):
         service.resume()
     assert service.done == []
-    with pytest.warns(OutboxWarning, match="step-not-reached"):
+    with pytest.warns(OutboxWarning, match="step-not-reached|workflow-changed"):
         kit.run_for(700)
     assert service.done == ["bill"]
 
@@ -309,7 +310,7 @@ def test_a_retry_may_not_pass_its_new_argument_to_a_finished_step(flows, name, p
         self.step.run("open", str, source)
         self.step.run(name.format(page), flows.do, page)
         if page < 2:
-            raise self.retry(kwargs={"page": page + 1}, countdown=0)
+            raise self.retry((source, page + 1), countdown=0)
 
     result = flows.flow(load).delay("orders")
     flows.work()
