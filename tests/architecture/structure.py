@@ -13,7 +13,12 @@ import grimp
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("outbox_core", "tasks")
 LIBRARIES = ("celery", "kombu", "billiard", "pymongo", "bson")
-INTERNALS = ("outbox_core.tasks.internals", "outbox_core.worker.celery.internals", "outbox_core.stores.mongo.internals")
+INTERNALS = (
+    "outbox_core.tasks.internals",
+    "outbox_core.worker.celery.internals",
+    "outbox_core.stores.mongo.internals",
+    "outbox_core.stores.postgres.internals",
+)
 MAX_CYCLE = 3
 PYTHONS_OWN = {"_replace", "_asdict", "_fields", "_exit", "_bootstrap", "_current_frames"}
 _PLAIN_NODES = {ast.Name, ast.Load, ast.Store, ast.Constant, ast.arg, ast.Expr, ast.Subscript, ast.keyword}

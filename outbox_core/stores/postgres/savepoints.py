@@ -4,15 +4,17 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.user_code import is_loaded_instance
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError
-from outbox_core.stores.postgres.callers import async_caller_of, caller_of
+from outbox_core.stores.postgres.callers import async_caller_of, caller_of, greenlets
+from outbox_core.stores.postgres.internals import sessions_using
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -33,6 +35,13 @@ _enclosing_blocks: ContextVar[tuple[object, ...]] = ContextVar("outbox_savepoint
 def savepoint(session: Any) -> Iterator[None]:
     """Undo the block's writes if it raises. Raises InvalidInputError outside a PostgreSQL transaction."""
     caller = caller_of(session)
+    users = _other_sessions(session, caller)
+    with _nested_in_sessions(users), _savepoint(session, caller), _undoing_idle_sessions(users):
+        yield
+
+
+@contextmanager
+def _savepoint(session: Any, caller: Caller) -> Iterator[None]:
     if caller.owner is not None:
         with _nested(session) if hasattr(session, "begin_nested") else _atomic(caller.owner):
             yield
@@ -54,8 +63,53 @@ async def async_savepoint(session: Any) -> AsyncIterator[None]:
     with _exclusive(session):  # Finding the connection may already send SQL.
         caller = await async_caller_of(session)
         with _exclusive(caller.driver):  # Several sessions can share it.
-            async with _async_savepoint(session, caller):
+            users = _other_sessions(session, caller)
+            async with AsyncExitStack() as stack:
+                if users:
+                    await _enter_in_greenlet(stack, _nested_in_sessions(users))
+                await stack.enter_async_context(_async_savepoint(session, caller))
+                if users:
+                    await _enter_in_greenlet(stack, _undoing_idle_sessions(users))
                 yield
+
+
+async def _enter_in_greenlet(stack: AsyncExitStack, block: Any) -> None:
+    """Enter and later leave a block of SQLAlchemy's synchronous code that may send SQL on an asynchronous driver."""
+    await greenlets().greenlet_spawn(block.__enter__)
+    stack.push_async_exit(partial(greenlets().greenlet_spawn, block.__exit__))
+
+
+def _other_sessions(session: Any, caller: Caller) -> list[tuple[Any, Any]]:
+    """Return the SQLAlchemy sessions behind a connection, whose objects the connection's savepoint would not undo."""
+    if is_loaded_instance(getattr(session, "sync_session", session), "sqlalchemy.orm", "Session"):
+        return []
+    return sessions_using(caller.driver)
+
+
+@contextmanager
+def _nested_in_sessions(users: list[tuple[Any, Any]]) -> Iterator[None]:
+    """Give a savepoint to each session that is in a transaction."""
+    begun = [(session, connection) for session, connection in users if session.in_transaction()]
+    for session, connection in begun:  # What was added earlier must precede every savepoint.
+        session.connection({"bind": connection})
+        session.flush()
+    with ExitStack() as stack:
+        for session, connection in begun:
+            stack.enter_context(_nested(session))
+            session.connection({"bind": connection})  # A session sends SAVEPOINT only when it needs the connection.
+        yield
+
+
+@contextmanager
+def _undoing_idle_sessions(users: list[tuple[Any, Any]]) -> Iterator[None]:
+    """If the block raises, roll back the sessions that have begun in it. They hold nothing but its changes."""
+    idle = [session for session, _connection in users if not session.in_transaction()]
+    try:
+        yield
+    except BaseException:
+        for session in idle:
+            session.rollback()
+        raise
 
 
 @contextmanager

@@ -163,3 +163,62 @@ def test_a_write_and_a_read_each_send_two_statements_in_a_savepoint(flows, ledge
         "SELECT",
         "RELEASE",
     ]
+
+
+def book_or_refuse(session, number):
+    session.add(Booking(id=number))
+    if number == 3:
+        session.flush()
+    if number in {2, 3}:
+        raise TimeoutError
+
+
+def booked(ledger):
+    return [number for (number,) in ledger.admin.execute("SELECT id FROM bookings ORDER BY id")]
+
+
+@pytest.mark.parametrize("given", ["connection", "driver"])
+@pytest.mark.parametrize("has_binds", [False, True])
+def test_a_sessions_objects_are_undone_if_its_connection_is_given(flows, ledger, server, given, has_binds):
+    def pay(_task):
+        engine = connect("session", server.url).bind
+        with orm.Session(binds={Base: engine}) if has_binds else orm.Session(engine) as session, session.begin():
+            seen = hooks_of(session)
+            connection = session.connection({"mapper": Booking})
+            within = connection if given == "connection" else connection.connection.driver_connection
+            session.add(Booking(id=1))
+            for number in (2, 3, 4):
+                with suppress(TimeoutError):
+                    ledger.outbox.run_once("book", book_or_refuse, session, number, session=within)
+            return list(seen)
+
+    assert (outcome(flows, pay), booked(ledger)) == ([], [1, 4])
+
+
+def test_the_objects_of_a_session_that_is_bound_to_the_connection_are_undone(flows, ledger, server):
+    def pay(_task):
+        with connect("connection", server.url) as connection, connection.begin(), orm.Session(connection) as session:
+            for number in (2, 3, 4):
+                with suppress(TimeoutError):
+                    ledger.outbox.run_once("book", book_or_refuse, session, number, session=connection)
+            session.commit()
+
+    outcome(flows, pay)
+    assert booked(ledger) == [4]
+
+
+@pytest.mark.parametrize("kind", ["session+psycopg", "session+asyncpg"])
+def test_an_asynchronous_sessions_objects_are_undone_if_its_connection_is_given(flows, ledger, server, kind):
+    @flows.app.task(shared=False)
+    async def pay():
+        async with async_sessions.opened(kind, server.url) as session:
+            connection = await session.connection()
+            session.add(Booking(id=1))
+            for number in (2, 3, 4):
+                with suppress(TimeoutError):
+                    await ledger.outbox.arun_once("book", session.run_sync, book_or_refuse, number, session=connection)
+            await session.commit()
+
+    result = pay.delay()
+    flows.work()
+    assert (flows.result(result), booked(ledger)) == (None, [1, 4])

@@ -1,0 +1,40 @@
+"""Find the SQLAlchemy sessions that write through a connection, which only SQLAlchemy's private names tell."""
+
+# ruff: noqa: ANN401, SLF001 - SQLAlchemy is optional, and these of its names are private
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+
+def sessions_using(driver: object) -> list[tuple[Any, Any]]:
+    """Return each session that uses a driver's connection or is bound to it, with its SQLAlchemy connection.
+
+    A session that is flushing is left out, because its objects cannot change until the flush has ended.
+    """
+    module = sys.modules.get("sqlalchemy.orm.session")
+    sessions = [reference() for reference in module._sessions.valuerefs()] if module else []
+    found = []
+    for session in sessions:
+        if session is None or session._flushing or not session.is_active:
+            continue
+        connection = next((one for one in _binds_of(session) if _driver_of(one) is driver), None)
+        if connection is not None:
+            found.append((session, connection))
+    return found
+
+
+def _binds_of(session: Any) -> list[Any]:
+    """Return the engines and connections that a session has been given or has opened. It may be another thread's."""
+    transaction = session.get_transaction()
+    opened = list(transaction._connections) if transaction is not None else []
+    by_model = getattr(session, "binds", {})  # Public since SQLAlchemy 2.1.
+    return [*opened, session.bind, *list(by_model.values())]
+
+
+def _driver_of(bind: Any) -> object:
+    """Return the driver's connection, or None. Unlike `bind.connection`, this never reconnects or raises."""
+    pooled = getattr(bind, "_dbapi_connection", None)
+    adapted = getattr(pooled, "dbapi_connection", None)
+    return getattr(adapted, "driver_connection", adapted)
