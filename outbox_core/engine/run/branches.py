@@ -24,7 +24,14 @@ if TYPE_CHECKING:
 current_branches: ContextVar[Branches | None] = ContextVar("outbox_branches", default=None)
 
 _CHECK_S = 0.01
+_CLIENT_MONITOR = "AsyncPeriodicExecutor._run"
+"""PyMongo starts these tasks in whichever run first uses a client, although they belong to the client."""
+
 _log = logging.getLogger("outbox.run")
+
+
+class RunSuspended(BaseException):
+    """Ends a run that has not failed, and will be resumed."""
 
 
 class Branches:
@@ -89,9 +96,8 @@ class Branches:
                     task.cancel()
             await asyncio.sleep(_CHECK_S)
         if error is not None:
-            for task in list(self._parents):
-                if not task.done() and not task.cancelling():
-                    _warn_of_survivor(getattr(task.get_coro(), "__qualname__", ""))
+            if not _is_suspension(error):
+                self._warn_of_survivors()
             threads = [one for one, task in self.threads.copy().items() if self._has_ended(task)]
             if threads and TimeoutError in {type(error), type(error.__context__)}:  # It has chosen not to wait.
                 _log.warning("a thread continues after its run has timed out, and may overlap a retry")
@@ -99,6 +105,11 @@ class Branches:
                 self.awaited_threads = threads
         self._body = None
         self._parents.clear()
+
+    def _warn_of_survivors(self) -> None:
+        for task in list(self._parents):
+            if not task.done() and not task.cancelling() and _CLIENT_MONITOR not in map(_name_of, self._lineage(task)):
+                _warn_of_survivor(_name_of(task))
 
     def _has_ended(self, task: Task | None) -> bool:
         return task is not None and (task is self._body or task.done())
@@ -116,6 +127,16 @@ class Branches:
         """
         left = [task for task in list(self._parents) if not task.done() and _is_left_by_gather(task)]
         return [task for task in left if all(map(self._has_ended, self._lineage(self._parents[task])))]
+
+
+def _is_suspension(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_suspension, error.exceptions))
+    return isinstance(error, RunSuspended)
+
+
+def _name_of(task: Task) -> str:
+    return getattr(task.get_coro(), "__qualname__", "")
 
 
 def _is_left_by_gather(task: asyncio.Future[Any]) -> bool:

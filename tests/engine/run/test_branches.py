@@ -5,8 +5,9 @@ import threading
 import time
 
 import pytest
+from pymongo import AsyncMongoClient
 
-from outbox_core.engine.run.branches import current_branches
+from outbox_core.engine.run.branches import _warn_of_survivor, current_branches
 from outbox_core.engine.run.coroutines import run_coroutine
 
 pytestmark = pytest.mark.promise("T22")
@@ -112,3 +113,40 @@ def test_a_branch_is_cancelled_even_if_its_step_ends_just_before_the_check(itera
     with pytest.raises(OSError):  # noqa: PT011 - it has no message
         run_coroutine(body())
     assert done == []
+
+
+@pytest.mark.parametrize("in_group", [False, True])
+def test_a_wait_is_not_reported_as_a_failure(app, kit, caplog, in_group):
+    _warn_of_survivor.cache_clear()
+    started = []
+
+    @app.task(name="ship", bind=True)
+    async def ship(self):
+        started.append(asyncio.create_task(asyncio.Event().wait()))
+        if in_group:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self.step.sleep("pause", 60))
+        else:
+            await self.step.sleep("pause", 60)
+
+    async def close():
+        return [task.cancel() for task in started]
+
+    ship.delay()
+    kit.drain_and_run_all()
+    assert (run_coroutine(close()), kit.effect().waits) == ([True], True)
+    assert "continues after the run" not in caplog.text
+
+
+def test_the_monitors_of_a_shared_mongodb_client_are_not_reported(mongo_server, caplog):
+    _warn_of_survivor.cache_clear()
+    client = AsyncMongoClient(mongo_server.url)
+
+    async def body():
+        await client.admin.command("ping")
+        await refuse()
+
+    with pytest.raises(OSError, match=r"^$"):
+        run_coroutine(body())
+    run_coroutine(client.close())
+    assert "continues after the run" not in caplog.text
