@@ -143,7 +143,9 @@ USES = (
     Uses("django.test.utils", "_TestState", "saved_data", if_loaded=True),
     Uses("django.utils.connection:ConnectionProxy", in_code="_alias _connections", if_loaded=True),
     Uses("django.utils.functional:LazyObject", "_wrapped", if_loaded=True),
+    Uses("sqlalchemy.engine.base:Connection", in_code="_dbapi_connection", if_loaded=True),
     Uses("sqlalchemy.orm.base", in_code="_sa_instance_state", if_loaded=True),
+    Uses("sqlalchemy.orm.session", "_sessions", "_connections _flushing", if_loaded=True),
     Uses("tenant_schemas_celery.task", in_code="_schema_name", if_loaded=True),
     # Flower and logs
     Uses("flower.app", "Flower", if_loaded=True),
@@ -156,4 +158,5 @@ USES = (
     Uses("importlib._bootstrap", "_module_locks", "_initializing"),
     Uses("logging", "_handlerList"),
     Uses("sys", "_current_frames"),
+    Uses("warnings", "_warn_unawaited_coroutine"),
 )

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from contextlib import AbstractContextManager
+    from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
 
 class Transaction(Protocol):
@@ -48,6 +48,20 @@ class CallersTransaction(Transaction, Protocol):
         """Return and forget those events."""
 
 
+class AsyncTransaction(Protocol):
+    """An open transaction that the outbox has started on an application's asynchronous client."""
+
+    @property
+    def session(self) -> Any:  # noqa: ANN401 - deliberately exposes the driver
+        """The driver's asynchronous session."""
+
+    async def commit(self, last_write: Callable[[Transaction], None], *, committed: Callable[[], None]) -> None:
+        """In a thread, call `last_write`, commit, and call `committed`. Raises as `Transaction.commit` does.
+
+        A cancellation waits for all three. If one has failed, its error is the cause of the CancelledError.
+        """
+
+
 class OwnTransactions(Protocol):
     """Opens transactions."""
 
@@ -74,6 +88,12 @@ class Transactions(OwnTransactions, Protocol):
 
     def relay_session(self) -> RelaySession:
         """Return a new session for a relay. No I/O."""
+
+    def begin_async(self, client: object) -> AbstractAsyncContextManager[AsyncTransaction]:
+        """Like `begin`, on an application's client.
+
+        Raises InvalidInputError if that is not an asynchronous client of this store's cluster.
+        """
 
     def adopt(self, session: object) -> AbstractContextManager[CallersTransaction]:
         """Join the open transaction of a caller's session. Leaving the block neither commits nor aborts it.

@@ -247,6 +247,25 @@ def run_in_session(
     return result
 
 
+class ConflictPauses:
+    """The growing pauses between the attempts of one transaction."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+        self._backoff_s = _INITIAL_BACKOFF_S
+
+    def after(self, error: Exception) -> float:
+        """Return the seconds to wait after a conflict. Raises ContentionError if there is no time left."""
+        if self._runtime.clock.monotonic() >= self._deadline:
+            raise ContentionError(f"transaction conflicts lasted longer than OUTBOX_GAP_GRACE: {error}") from error
+        pause_s = self._backoff_s * self._runtime.entropy.jitter()
+        if not reserve_pause(pause_s):
+            raise ContentionError(f"no commit succeeded within twice OUTBOX_OP_TIMEOUT: {error}") from error
+        self._backoff_s = min(2 * self._backoff_s, _MAX_BACKOFF_S)
+        return pause_s
+
+
 def run_in_transaction(
     store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T], *, is_own: bool = False
 ) -> _T:
@@ -261,8 +280,7 @@ def run_in_transaction(
     but repeats the body's other writes.
     """
     require_synchronous(body, "body")
-    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    backoff = _INITIAL_BACKOFF_S
+    pauses = ConflictPauses(runtime)
     while True:
         try:
             with open_transaction(store, runtime) as outbox_transaction:
@@ -274,13 +292,8 @@ def run_in_transaction(
                 outbox_transaction.commit()
                 return result
         except (ContentionError, EventConflictError) as error:
-            if runtime.clock.monotonic() >= deadline:
-                raise ContentionError(f"transaction conflicts lasted longer than OUTBOX_GAP_GRACE: {error}") from error
-            pause_s = backoff * runtime.entropy.jitter()
-            if not reserve_pause(pause_s):
-                raise ContentionError(f"no commit succeeded within twice OUTBOX_OP_TIMEOUT: {error}") from error
+            pause_s = pauses.after(error)
         runtime.clock.sleep(pause_s)
-        backoff = min(2 * backoff, _MAX_BACKOFF_S)
 
 
 def retry_transaction(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:

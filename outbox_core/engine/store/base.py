@@ -17,7 +17,7 @@ from outbox_core.stores.mongo.documents import decode_leniently, raw
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.locks import locked_ids, unless_locked
-from outbox_core.stores.mongo.transactions import session_of
+from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -117,10 +117,9 @@ class EffectCollections:
         transaction: Transaction | None = None,
     ) -> bool:
         """Update the effect that matches a filter on `_id`, and return whether there is one."""
+        effects = collection_in(transaction, self._effects)
         with translated():
-            return (
-                self._effects.update_one(query, update, hint=BY_ID, session=session_of(transaction)).matched_count > 0
-            )
+            return effects.update_one(query, update, hint=BY_ID, session=session_of(transaction)).matched_count > 0
 
     def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Mapping[str, Any]]) -> None:
         """Upsert each of `changes` by its `_id` and `tenant_id`. Other fields of an existing document are kept."""

@@ -186,7 +186,8 @@ class Blocking(Wrapper):
     def _wrap(self, value: object) -> object:
         if inspect.iscoroutine(value):
             value = asyncio.run_coroutine_threadsafe(value, self._loop).result()
-        asynchronous = inspect.ismethod(value) or type(value).__module__.startswith("pymongo.asynchronous")
+        is_method = inspect.ismethod(value) or isinstance(value, partial)  # `TransactionEnd` replaces two methods.
+        asynchronous = is_method or type(value).__module__.startswith("pymongo.asynchronous")
         return Blocking(value, self._loop) if asynchronous else value
 
 

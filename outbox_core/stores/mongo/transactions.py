@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pymongo
@@ -22,7 +22,7 @@ from outbox_core.errors import (
     UnclearCommitError,
     UnreachableError,
 )
-from outbox_core.stores.mongo.client import database_of
+from outbox_core.stores.mongo.client import DURABLE, database_of
 from outbox_core.stores.mongo.errors import (
     DRIVER_ERRORS,
     RunAgainError,
@@ -33,11 +33,12 @@ from outbox_core.stores.mongo.errors import (
     translated,
 )
 from outbox_core.stores.mongo.internals import TransactionEnd, is_starting
-from outbox_core.stores.mongo.sessions import transaction_options, unwrapped
+from outbox_core.stores.mongo.sessions import in_thread, transaction_options, unwrapped
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
+    from pymongo.asynchronous.client_session import AsyncClientSession
     from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
     from pymongo.database import Database
@@ -113,6 +114,41 @@ class AdoptedTransaction:
         raise InvariantError("only the caller can commit a transaction that it started")
 
 
+class AsyncMongoTransaction:
+    """An AsyncTransaction. The outbox's commands in it run in a thread, as they do in any asynchronous session."""
+
+    def __init__(self, transactions: MongoTransactions, session: AsyncClientSession, limits: Limits) -> None:
+        self.session = session
+        self._transactions = transactions
+        self._limits = limits
+
+    async def validate(self) -> None:
+        def adopt(session: object) -> None:
+            with self._transactions.adopt(session):
+                pass
+
+        await in_thread(adopt, self.session)
+
+    async def commit(self, last_write: Callable[[Transaction], None], *, committed: Callable[[], None]) -> None:
+        def write_and_commit(session: Any) -> None:  # noqa: ANN401 - a blocking view of the session
+            _require_open(session)
+            with self._transactions.adopt(session) as adopted:
+                last_write(adopted)
+            with pymongo.timeout(2 * self._limits.op_timeout.total_seconds()):  # The client may have no timeout.
+                MongoTransaction(adopted.database, session, self._limits).commit()
+            committed()
+
+        await in_thread(write_and_commit, self.session)
+
+    async def abort_if_open(self) -> None:
+        def abort(session: Any) -> None:  # noqa: ANN401 - as above
+            with pymongo.timeout(self._limits.op_timeout.total_seconds()):
+                session.abort_transaction()
+
+        if self.session.in_transaction:
+            await in_thread(abort, self.session)
+
+
 class MongoTransactions:
     """The Transactions of a MongoDB database."""
 
@@ -130,7 +166,7 @@ class MongoTransactions:
 
     @contextmanager
     def _begin_in(self, session: ClientSession) -> Iterator[Transaction]:
-        try:
+        with _conflicts_as_contention():
             session.start_transaction(
                 read_concern=ReadConcern("snapshot"),
                 # The default is the client's write concern, which the URL can change.
@@ -142,10 +178,23 @@ class MongoTransactions:
             finally:
                 if session.in_transaction:
                     session.abort_transaction()
-        except DRIVER_ERRORS as error:
-            if is_contention(error):
-                raise as_outbox_error(error) from error
-            raise
+
+    @asynccontextmanager
+    async def begin_async(self, client: object) -> AsyncIterator[AsyncMongoTransaction]:
+        if not isinstance(client, pymongo.AsyncMongoClient):
+            raise InvalidInputError(
+                f"client: expected a pymongo AsyncMongoClient, not a {type(client).__name__}; "
+                "a synchronous body takes no client=, and writes through `tx.database.client`"
+            )
+        with _conflicts_as_contention():
+            async with client.start_session() as session:
+                await session.start_transaction(ReadConcern("snapshot"), DURABLE, Primary())
+                transaction = AsyncMongoTransaction(self, session, self._limits)
+                try:
+                    await transaction.validate()
+                    yield transaction
+                finally:
+                    await transaction.abort_if_open()
 
     @contextmanager
     def adopt(self, session: object) -> Iterator[AdoptedTransaction]:
@@ -157,6 +206,17 @@ class MongoTransactions:
                 yield AdoptedTransaction(database_of(validated.client, self._database.name), validated)
             except (ContentionError, EventConflictError) as error:
                 raise RunAgainError(f"the session's transaction was aborted; run it again: {error}") from error
+
+
+@contextmanager
+def _conflicts_as_contention() -> Iterator[None]:
+    """Convert only the driver's errors after which a transaction can be repeated. Others may be the application's."""
+    try:
+        yield
+    except DRIVER_ERRORS as error:
+        if is_contention(error):
+            raise as_outbox_error(error) from error
+        raise
 
 
 def transacted(

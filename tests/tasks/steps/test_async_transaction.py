@@ -1,0 +1,307 @@
+"""`step.transaction` with an async body, on the application's own client."""
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+from celery.exceptions import SoftTimeLimitExceeded
+from pymongo import AsyncMongoClient, MongoClient
+
+from outbox_core import InvalidInputError, Match
+from outbox_core.dev import EmbeddedMongo
+from outbox_core.errors import UnclearCommitError
+from outbox_core.stores.mongo.transactions import MongoTransaction
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.steps.stored import StoredStepLog
+from tests.cluster.failpoints import failing, write_concern_error
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.promise("T12")
+
+on_mongo = pytest.mark.parametrize("flows", ["mongo"], indirect=True)
+
+
+@pytest.fixture
+def shop(flows, mongo_server, database_name):
+    """`shop.run` awaits `flow(self, client)` in a task. `shop.write` is a body that inserts a row and calls a task."""
+    name = f"{database_name}_shop"
+    bodies = []
+
+    async def write(session):
+        bodies.append(session)
+        await session.client[name].rows.insert_one({}, session=session)
+        await flows.value.adelay("receipt")
+        return len(bodies)
+
+    def task(flow, url=mongo_server.url, **options):
+        @flows.app.task(name="bill", bind=True, **options)
+        async def bill(self):
+            async with AsyncMongoClient(url, appname="shop") as client:
+                return await flow(self, client)
+
+        return bill
+
+    def run(flow, **options):
+        result = task(flow, **options).delay()
+        flows.work()
+        return result
+
+    with MongoClient(mongo_server.url) as admin:
+        rows = admin[name].create_collection("rows")
+        yield SimpleNamespace(
+            admin=admin,
+            rows=rows,
+            bodies=bodies,
+            write=write,
+            task=task,
+            run=run,
+            committed=lambda: (rows.count_documents({}), len(flows.ran("value"))),
+        )
+        admin.drop_database(name)
+
+
+def only(body):
+    return lambda self, client: self.step.transaction("bill", body, client=client)
+
+
+@pytest.mark.quick
+def test_writes_calls_events_and_signals_commit_with_the_step_or_not_at_all(flows, shop):
+    outbox = flows.app.outbox
+    waiting = flows._task("waiting", lambda self: self.step.wait_for("paid")).delay()
+    heard = []
+    flows.app.task(name="hear", on=Match(types=["billed"]))(lambda *_, **__: heard.append(1))
+    outbox.declare_subscriptions()
+
+    async def body(session):
+        number = await shop.write(session)
+        flows.total.delay(number)
+        await outbox.apublish("billed")
+        await outbox.aappend("default", type="billed", session=session)
+        await outbox.asignal(waiting.id, "paid", number)
+        if number == 1:
+            raise OSError
+        return number
+
+    async def flow(self, client):
+        number = await self.step.transaction("bill", body, client=client)
+        await self.step.wait_for("go")
+        return number
+
+    result = shop.run(flow, autoretry_for=(OSError,), default_retry_delay=0)
+    outbox.signal(result.id, "go")
+    flows.work()
+    outbox.drain_tenant("default")
+    flows.work()
+    assert (flows.result(result), flows.result(waiting), flows.ran("total"), heard) == (2, 2, [2], [1, 1])
+    assert (shop.committed(), len(shop.bodies)) == ((1, 1), 2)
+
+
+def test_a_write_conflict_calls_the_body_again(flows, shop):
+    shop.rows.insert_one({"_id": "stock", "sold": 0})
+
+    async def body(session):
+        number = await shop.write(session)
+        if number == 1:
+            shop.rows.update_one({"_id": "stock"}, {"$inc": {"sold": 10}})
+        rows = session.client[shop.rows.database.name].rows
+        await rows.update_one({"_id": "stock"}, {"$inc": {"sold": 1}}, session=session)
+        return number
+
+    result = shop.run(only(body))
+    assert (flows.result(result), flows.row(result)["claims"], shop.committed()) == (2, 1, (2, 1))
+    assert shop.rows.find_one("stock")["sold"] == 11
+
+
+@pytest.mark.parametrize("flows", ["memory"], indirect=True)
+def test_a_run_that_lost_its_claim_commits_nothing(flows, kit, shop):
+    async def body(session):
+        if not shop.bodies:
+            kit.advance(timedelta(hours=1))
+            flows.app.outbox.tenant("default").effects.reclaim()
+        return await shop.write(session)
+
+    result = shop.run(only(body))
+    kit.run_to_the_end()
+    assert (flows.result(result), shop.committed()) == (2, (1, 1))
+
+
+@on_mongo
+def test_a_revoked_task_commits_nothing(flows, shop):
+    async def body(session):
+        await shop.write(session)
+        with flows.app.outbox.outside_transaction():
+            await flows.app.outbox.arevoke(current_attempt.get().run.effect.task_id)
+
+    result = shop.run(only(body))
+    assert (flows.row(result)["outcome"], shop.committed()) == ("revoked", (0, 0))
+
+
+@on_mongo
+def test_a_renewal_of_the_lease_does_not_abort_a_slow_body(flows, shop):
+    async def body(session):
+        number = await shop.write(session)
+        run = current_attempt.get().run
+        assert run.store.effects.renew(run.claim, [run.effect.effect_id], run.limits.effect_lease) == 1
+        return number
+
+    assert flows.result(shop.run(only(body))) == 1
+
+
+@on_mongo
+def test_only_the_commit_is_repeated_if_its_answer_is_unclear(flows, shop):
+    with failing(shop.admin, ["commitTransaction"], write_concern_error(64), times=2, app_name="shop") as fault:
+        result = shop.run(only(shop.write))
+    assert (fault.hits, flows.result(result), shop.committed()) == (2, 1, (1, 1))
+
+
+@on_mongo
+@pytest.mark.parametrize("has_committed", [True, False])
+def test_the_next_claim_finds_out_whether_an_unclear_commit_succeeded(flows, shop, monkeypatch, has_committed):
+    def commit(transaction):
+        monkeypatch.undo()
+        if has_committed:
+            transaction.commit()
+        raise UnclearCommitError("lost")
+
+    async def flow(self, client):
+        with suppress(Exception):
+            return await self.step.transaction("bill", shop.write, client=client)
+
+    monkeypatch.setattr(MongoTransaction, "commit", commit)
+    result = shop.run(flow)
+    wait_until(lambda: flows.work() or result.ready())
+    assert (flows.result(result), shop.committed()) == (1 if has_committed else 2, (1, 1))
+
+
+def test_cancelling_the_body_aborts_the_transaction(flows, shop):
+    async def flow(self, client):
+        async def body(session):
+            await shop.write(session)
+            limit.reschedule(0)
+            await asyncio.Event().wait()
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                await self.step.transaction("bill", body, client=client)
+        return "gave up"
+
+    assert (flows.result(shop.run(flow)), shop.committed()) == ("gave up", (0, 0))
+
+
+def test_a_commit_that_has_begun_outlasts_a_cancellation(flows, shop, monkeypatch):
+    step_writer = StoredStepLog.step_writer
+
+    async def flow(self, client):
+        step = asyncio.ensure_future(self.step.transaction("bill", shop.write, client=client))
+
+        def cancel_first(log, ended):
+            step.get_loop().call_soon_threadsafe(step.cancel)
+            return step_writer(log, ended)
+
+        monkeypatch.setattr(StoredStepLog, "step_writer", cancel_first)
+        await asyncio.wait([step])
+        if step.cancelled():
+            raise self.retry(countdown=0)
+        return [step.result(), self.request.retries]
+
+    assert (flows.result(shop.run(flow)), shop.committed()) == ([1, 1], (1, 1))
+
+
+@on_mongo
+def test_a_time_limit_aborts_the_transaction(flows, shop):
+    async def body(session):
+        await shop.write(session)
+        await asyncio.Event().wait()
+
+    result = shop.run(only(body), soft_time_limit=1)
+    with pytest.raises(SoftTimeLimitExceeded):
+        flows.result(result)
+    assert shop.committed() == (0, 0)
+
+
+def test_an_eager_call_commits(flows, shop):
+    assert shop.task(only(shop.write)).apply().get() == 1
+    flows.work()
+    assert shop.committed() == (1, 1)
+
+
+@on_mongo
+def test_tasks_check_calls_no_body(shop, cli):
+    names = ["bill"]
+
+    async def flow(self, client):
+        for name in names:
+            await self.step.transaction(name, shop.write, client=client)
+        await self.step.wait_for("go")
+
+    shop.run(flow)
+    assert cli("tasks", "check", "--yes", "--json")["departures"] == []
+    names.append("tax")
+    (departure,) = cli("tasks", "check", "--yes", "--json", code=1)["departures"]
+    assert "tax" in departure["place"]
+    assert (len(shop.bodies), shop.committed()) == (1, (1, 1))
+
+
+@pytest.mark.parametrize("says", ["expected a pymongo AsyncMongoClient, not a MongoClient", "as client="])
+def test_an_async_body_needs_an_async_client(flows, shop, says):
+    client = shop.admin if "expected" in says else None
+    result = shop.run(lambda self, _: self.step.transaction("bill", shop.write, client=client))
+    with pytest.raises(InvalidInputError, match=says):
+        flows.result(result)
+    assert shop.bodies == []
+
+
+@on_mongo
+@pytest.mark.long
+def test_a_client_of_another_cluster_is_refused_before_the_body(flows, shop, tmp_path):
+    with EmbeddedMongo(tmp_path) as other:
+        result = shop.run(only(shop.write), url=other.url)
+    with pytest.raises(InvalidInputError, match="a transaction cannot span the two"):
+        flows.result(result)
+    assert shop.bodies == []
+
+
+def forget(way, coroutine, kept):
+    """Leave a coroutine without awaiting it, and return what the body returns."""
+    if way == "kept":
+        kept.append(coroutine)
+    elif way == "task":
+        kept.append(asyncio.ensure_future(coroutine))
+    return coroutine if way == "returned" else None
+
+
+@pytest.mark.parametrize("way", ["dropped", "kept", "returned", "task"])
+def test_a_write_that_an_async_body_has_not_awaited_fails_the_step(flows, shop, way):
+    kept = []
+
+    async def body(session):
+        await shop.write(session)
+        return forget(way, session.client[shop.rows.database.name].rows.insert_one({}, session=session), kept)
+
+    with pytest.raises(InvalidInputError, match=r"'bill': AsyncCollection.insert_one\(\) was never awaited"):
+        flows.result(shop.run(only(body)))
+    assert shop.committed() == (0, 0)
+    if way == "kept":
+        kept.pop().close()
+
+
+def test_the_other_branches_of_a_failed_body_write_nothing_after_the_abort(flows, shop):
+    aborted = asyncio.Event()
+
+    async def write_late(session):
+        await aborted.wait()
+        await shop.write(session)
+
+    async def refuse():
+        raise OSError
+
+    async def flow(self, client):
+        with suppress(OSError):
+            await only(lambda session: asyncio.gather(write_late(session), refuse()))(self, client)
+        aborted.set()
+        await asyncio.sleep(0)
+
+    flows.result(shop.run(flow))
+    assert (shop.bodies, shop.committed()) == ([], (0, 0))
