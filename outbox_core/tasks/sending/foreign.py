@@ -20,13 +20,13 @@ _EVERYWHERE = _by_name({
     "timeouts execution_timeout start_to_close_timeout job_timeout max_duration run_timeout task_timeout "
     "workflow_timeout": "pass time_limit or soft_time_limit, in seconds",
     "schedule_timeout schedule_to_start_timeout schedule_to_close_timeout ttl max_age": "pass expires, in seconds",
-    "max_tries maximum_attempts max_recovery_attempts retries_allowed attempts retry_when retry_on retry_exceptions "
+    "maximum_attempts max_recovery_attempts retries_allowed attempts retry_when retry_on retry_exceptions "
     "retry_strategy": "give the task autoretry_for and max_retries",
     "min_backoff backoff_factor backoff_rate backoff_coefficient interval_seconds retry_delay retry_delay_seconds":
         "give the task retry_backoff or default_retry_delay",
     "max_backoff backoff_max_seconds": "give the task retry_backoff_max",
     "non_retryable_error_types": "give the task dont_autoretry_for",
-    "throttle rate_limits limiter": 'give the task a rate_limit, such as "10/m"',
+    "throttle limiter": 'give the task a rate_limit, such as "10/m"',
     "worker_concurrency max_runs max_instances": "give the task a concurrency",
     "idempotency idempotency_key idempotency_key_ttl deduplication_id job_id workflow_id id_reuse_policy":
         "pass task_id to apply_async, or give the task a unique_key",
@@ -43,7 +43,7 @@ _EVERYWHERE = _by_name({
 
 _OF_TASKS = _EVERYWHERE | _by_name({
     "timeout": _EVERYWHERE["timeouts"],
-    "retry retry_policy": _EVERYWHERE["max_tries"],
+    "retry retry_policy": _EVERYWHERE["attempts"],
     "schedule run_every": _EVERYWHERE["cron"],
     "trigger triggers event on_event on_events": 'subscribe with on=Match(types=["order.placed"])',
     "batch_events batch_size": "pass batch=Batch(size=100)",
@@ -55,7 +55,8 @@ _OF_TASKS = _EVERYWHERE | _by_name({
 })  # fmt: skip
 
 _OF_CALLS = _EVERYWHERE | _by_name({
-    "max_attempts": _EVERYWHERE["max_tries"],
+    "max_attempts max_tries": _EVERYWHERE["attempts"],
+    "rate_limits": _EVERYWHERE["throttle"],
     "backoff": _EVERYWHERE["min_backoff"],
     "unique": "pass unique_key",
     "start_delay schedule_in defer_by": "pass countdown, in seconds",
@@ -64,7 +65,7 @@ _OF_CALLS = _EVERYWHERE | _by_name({
     "depends_on": _OF_TASKS["depends_on"],
     "on_success": "pass link",
     "on_failure on_error": "pass link_error",
-    "meta additional_metadata memo": "pass headers",
+    "additional_metadata memo": "pass headers",
 })  # fmt: skip
 """`timeout`, `retry`, `retry_policy` and `retries` are missing, because Celery gives them a meaning in a call."""
 

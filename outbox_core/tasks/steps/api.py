@@ -18,7 +18,7 @@ from outbox_core.common.checks import checks_of
 from outbox_core.common.django_threads import orm_executor
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import as_duration
-from outbox_core.common.user_code import is_async, require_synchronous
+from outbox_core.common.user_code import is_async
 from outbox_core.engine.run.branches import Branches, current_branches
 from outbox_core.engine.run.coroutines import run_coroutine
 from outbox_core.engine.workflows.steps import StepKind, StoredStep
@@ -26,8 +26,10 @@ from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeou
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt, current_step, running_attempts
 from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments, read_arguments
+from outbox_core.tasks.steps.async_transaction import transact_async
 from outbox_core.tasks.steps.calls import require_durable, signature_arguments
 from outbox_core.tasks.steps.log import StepLog, Suspension
+from outbox_core.tasks.steps.unawaited import call_synchronous_body, require_synchronous_body
 from outbox_core.tasks.task import calling_task, is_durable
 
 if TYPE_CHECKING:
@@ -81,10 +83,10 @@ class _Steps:
         return self._log.entered(name, self._log.number(name), kind, arguments)
 
     def _transaction(self, step: StoredStep, body: Callable[[OutboxTransaction], object]) -> Any:
-        require_synchronous(body, f"the body of step {step.label!r}")
+        require_synchronous_body(step, body)
         log = self._log
         if not step.has_result:
-            step = log.transact(step, lambda transaction: log.with_value(step, body(transaction)))
+            step = log.transact(step, lambda opened: log.with_value(step, call_synchronous_body(step, body, opened)))
         return log.result(step)
 
     def _sleep(self, step: StoredStep, duration: Duration | datetime) -> None:
@@ -175,14 +177,13 @@ class AsyncSteps(_Steps):
         work = partial(self._run, function, args, kwargs)
         return self._tracked(name, StepKind.RUN, work, self._arguments(function, args, kwargs))
 
-    def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Awaited:
-        """Like `Steps.transaction`. The body is synchronous, and is called in a thread."""
-        return self._tracked(
-            name,
-            StepKind.TRANSACTION,
-            lambda step: self._in_thread(self._transaction, step, body, executor=orm_executor()),
-            self._arguments(body, (), {}),
-        )
+    def transaction(self, name: str, /, body: Callable[[Any], object], *, client: object = None) -> Awaited:
+        """Like `Steps.transaction`. With an AsyncMongoClient as `client`, it awaits `body(session)` on that client.
+
+        Without `client`, the body is synchronous, and is called in a thread.
+        """
+        work = partial(self._await_transaction, body, client)
+        return self._tracked(name, StepKind.TRANSACTION, work, self._arguments(body, (), {}))
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> Awaited:
         """Like `Steps.sleep`."""
@@ -247,6 +248,15 @@ class AsyncSteps(_Steps):
                 value = await ended
             ended = await self._in_thread(log.record_value, step, value)
         return log.result(ended)
+
+    async def _await_transaction(self, body: Callable[[Any], object], client: object, step: StoredStep) -> Any:
+        log = self._log
+        if client is None:
+            return await self._in_thread(self._transaction, step, body, executor=orm_executor())
+        if not step.has_result:
+            await self._in_thread(log.before_transaction)
+            step = await transact_async(log, step, body, client)
+        return log.result(step)
 
     async def _after_yielding(self, function: Callable[..., Any], *args: Any) -> Any:
         """Yield first, so that an overlapping wait is refused. Awaiting a thread that has finished may not yield."""

@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.engine.run.branches import RunSuspended
 from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.engine.workflows.steps import MAX_STEPS, StepKind, StoredStep, require_name, require_room
 from outbox_core.errors import InvalidInputError
@@ -26,7 +27,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from weakref import ref
 
+    from outbox_core.common.transactions import Transaction
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import TenantStore
 
 
 _WITH_FUNCTION = {StepKind.RUN, StepKind.TRANSACTION}
@@ -38,7 +42,7 @@ def is_same_kind(stored: StepKind, kind: StepKind) -> bool:
     return stored is kind or {stored, kind} == _WITH_FUNCTION
 
 
-class Suspension(BaseException):
+class Suspension(RunSuspended):
     """Ends a run that will be resumed. `except Exception` does not catch it, and catching it changes nothing."""
 
 
@@ -268,9 +272,25 @@ class StepLog:
 
     def transact(self, step: StoredStep, body: Callable[[OutboxTransaction], StoredStep]) -> StoredStep:
         """Commit the body's writes together with the step that it returns."""
+        with self.transacting(step) as (store, runtime):
+            return run_in_transaction(store, runtime, body)
+
+    def before_transaction(self) -> None:
+        """Prepare to begin a step's transaction."""
+
+    @contextmanager
+    def transacting(self, step: StoredStep) -> Iterator[tuple[TenantStore, Runtime]]:
+        """Like `running`, for a step's transaction. Yields the store in which to begin it, and the runtime."""
         outbox = outbox_of(self.task)
         with self.running(step):
-            return run_in_transaction(outbox.tenant(current_tenant.get()), outbox.runtime, body)
+            yield outbox.tenant(current_tenant.get()), outbox.runtime
+
+    def step_writer(self, ended: StoredStep) -> Callable[[Transaction], None]:  # noqa: ARG002 - an eager call stores no step
+        """Return the last write of a step's transaction."""
+        return lambda _transaction: None
+
+    def note_committed(self, ended: StoredStep) -> None:
+        """Note that a step's transaction has committed."""
 
     def start_call(self, step: StoredStep, signature: Any) -> StoredStep:
         """Start a signature, and return its step."""

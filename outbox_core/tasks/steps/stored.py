@@ -7,6 +7,7 @@ import logging
 import math
 import sys
 from collections import defaultdict
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.workflows.steps import StepKey
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import TenantStore
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.steps.arguments import Arguments
 
@@ -226,16 +229,34 @@ class StoredStepLog(StepLog):
             committing = False
             ended = body(transaction)
             committing = True
-            lease_ends = run.now() + run.limits.effect_lease
-            transaction.at_last(lambda opened: self._write(ended, opened, lease_ends))
+            transaction.at_last(self.step_writer(ended))
             return ended
 
+        self.before_transaction(is_quick=is_quick)
+        with self.transacting(step):
+            try:
+                ended = run_in_transaction(run.store, run.runtime, write)
+            except SoftTimeLimitExceeded as error:
+                if committing:  # It may have committed. The next claim reads whether it did.
+                    self._stop(contended(run.runtime, run.effect, run.now(), error))
+                raise
+        self.note_committed(ended)
+        return ended
+
+    def before_transaction(self, *, is_quick: bool = False) -> None:
+        """Store the caught failures, and extend the lease for the length of a transaction."""
+        run = self.run
         self.before_work()
         if not is_quick:  # A renewal would abort the transaction, unless the lease is longer already.
             self._patiently(lambda: run.extend_lease(run.limits.transactional_time_limit + TRANSACTIONAL_MARGIN))
+
+    @contextmanager
+    def transacting(self, step: StoredStep) -> Iterator[tuple[TenantStore, Runtime]]:
+        """Also end the run if the fence has refused the step, or if the transaction must be tried again later."""
+        run = self.run
         with self.running(step):
             try:
-                ended = run_in_transaction(run.store, run.runtime, write)
+                yield run.store, run.runtime
             except RevokedError:
                 self._leave_worker()
             except ClaimLostError as error:
@@ -243,12 +264,15 @@ class StoredStepLog(StepLog):
             except TransientError as error:  # It may have committed. The next claim reads whether it did.
                 _logger.warning("task %s: step %r will be tried again: %s", self.task.name, step.label, error)
                 self._stop(contended(run.runtime, run.effect, run.now(), error))
-            except SoftTimeLimitExceeded as error:
-                if committing:  # As above.
-                    self._stop(contended(run.runtime, run.effect, run.now(), error))
-                raise
+
+    def step_writer(self, ended: StoredStep) -> Callable[[Transaction], None]:
+        """Return the fenced write of a step, which also gives the lease its usual length again."""
+        lease_ends = self.run.now() + self.run.limits.effect_lease
+        return lambda opened: self._write(ended, opened, lease_ends)
+
+    def note_committed(self, ended: StoredStep) -> None:
+        """Note that a step is stored."""
         self._note_stored(ended)
-        return ended
 
     def refuse_retry(self) -> None:
         """Raise the failure that the task is handling, if it is that of a function that has succeeded."""

@@ -104,7 +104,8 @@ def test_a_held_task_is_tried_at_growing_intervals_and_keeps_its_history(timed, 
     times = []
     service.release(lambda _: times.append(kit.now))
     service.signal("review")
-    kit.run_for(timedelta(minutes=4))
+    for _ in range(240):
+        kit.run_for(1)
     gaps = [round((later - earlier).total_seconds()) for earlier, later in pairwise(times)]
     assert gaps == [1, 1, 2, 4, 8, 16, 32, 60, 60]
     assert service.row.history == history
