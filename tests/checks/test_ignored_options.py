@@ -54,8 +54,9 @@ def test_every_listed_option_gets_its_own_advice_instead_of_a_guess_at_its_spell
     shop = make_shop(strict=False)
     for name in _OF_TASKS:
         shop.task(f"shop.{name}", **{name: 1})
+    called = shop.task("shop.called")
     for name in _OF_CALLS:
-        shop.task("shop.called").apply_async(**{name: 1})
+        called.apply_async(**{name: 1})
     texts = [str(one.message) for one in recwarn]
     assert [text for text in texts if "[ignored-option:" not in text] == []
     assert len(texts) == len(_OF_TASKS) + len(_OF_CALLS)
