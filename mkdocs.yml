@@ -51,6 +51,7 @@ nav:
       - how-to/batches.md
       - how-to/canvas.md
       - how-to/steps.md
+      - how-to/workflow-rules.md
       - how-to/flow-control.md
       - how-to/periodic.md
   - Events:

@@ -14,6 +14,8 @@ from outbox_core import ConfigurationError, OutboxWarning, StepTimeoutError, ins
 from tests.tasks.steps.releases import Service
 from tests.tasks.steps.test_checked import SENDS, WITH_IDS
 
+pytestmark = pytest.mark.promise("T29", "T30")
+
 
 @pytest.fixture
 def service(timed):

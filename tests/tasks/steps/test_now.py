@@ -5,8 +5,12 @@ from collections import defaultdict
 from contextlib import suppress
 from datetime import timedelta
 
+import pytest
+
 from outbox_core import StepTimeoutError
 from tests.tasks.steps.releases import Service
+
+pytestmark = pytest.mark.promise("T12")
 
 
 def test_it_advances_with_each_kind_of_step_and_is_the_same_in_every_run(timed, kit):

@@ -10,6 +10,8 @@ import pytest
 from outbox_core import RetryLater, StepTimeoutError
 from tests.tasks.steps.releases import Service
 
+pytestmark = pytest.mark.promise("T31")
+
 RETRIES = {"autoretry_for": (ConnectionError,), "default_retry_delay": 0, "max_retries": 2}
 ALWAYS = 1_000
 
