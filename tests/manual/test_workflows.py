@@ -1,7 +1,7 @@
 """The rules for workflows are few and well formed, and the examples of the guide to steps do what it says."""
 
+import ast
 import re
-import textwrap
 from datetime import timedelta
 from pathlib import Path
 from unittest.mock import Mock
@@ -33,7 +33,7 @@ def test_there_are_at_most_twenty_rules_numbered_in_order():
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.partition(".")[0])
 def test_a_rule_has_code_that_compiles_and_says_what_enforces_it(rule):
     (code,) = CODE.findall(rule)
-    compile("async def task(self):\n" + textwrap.indent(code, "    "), "rule", "exec")
+    compile(code, "rule", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     assert set(re.findall(r"self\.step\.(\w+)", code)) <= set(dir(Steps))
     assert "**Enforced by:** " in rule
 
