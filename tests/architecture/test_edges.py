@@ -63,6 +63,8 @@ NAMED_EDGES = {
     "outbox_core/tasks/running/batch.py",
     "outbox_core/tasks/running/handler.py",
     "outbox_core/tasks/running/named.py",
+    "outbox_core/tasks/running/run_steps.py",
+    "outbox_core/tasks/sending/same_arguments.py",
     "outbox_core/tasks/running/lifespan.py",
     "outbox_core/tasks/running/logs.py",
     "outbox_core/tasks/running/replay.py",

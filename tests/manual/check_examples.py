@@ -43,7 +43,7 @@ EXAMPLES = {
     """),
     "result-needs-broker": example(
         """
-        app.conf.result_backend = "rpc://"
+        app.conf.update(result_backend="rpc://")
 
         @app.task
         def total(order_id): ...
@@ -159,7 +159,7 @@ EXAMPLES = {
     """),
     "model-with-aliases": example("""
         class Order(BaseModel):
-            unit_price: int = Field(0, alias="unitPrice")
+            unit_price: int = Field(default=0, alias="unitPrice")
 
         class Placed(BaseModel):
             data: Order
@@ -228,7 +228,7 @@ EXAMPLES = {
     "unknown-call-option": example("mail.apply_async([17], coutdown=60)"),
     "unverified-session": example(
         """
-        client = MongoClient(url_of_a_user_without_the_application_role)
+        client: MongoClient = MongoClient(url_of_a_user_without_the_application_role)
         with client.start_session() as session, session.start_transaction():
             mail.apply_async([17], session=session)
         """,
