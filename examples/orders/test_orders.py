@@ -1,4 +1,4 @@
-"""Run these tests with `pytest`. They start a MongoDB server, and need no worker or broker."""
+"""Run these tests with `pytest` and the extras `embedded` and `testing`. They start MongoDB, and need no worker."""
 
 from collections.abc import Iterator
 from uuid import uuid4

@@ -9,7 +9,7 @@ from tests.waiting import wait_until
 
 app = Celery("shop", backend="outbox")
 app.conf.task_routes = {"shop.send_*": {"queue": "mail"}}
-outbox = install(app, durable=["shop.*"], strict=True)
+outbox = install(app, durable=["shop.*"], strict="0.7")
 PLACED = Match(types=["order.placed"])
 
 

@@ -1,4 +1,4 @@
-"""`python manage.py test` needs PostgreSQL, but no MongoDB, broker or worker."""
+"""`python manage.py test` needs PostgreSQL and the extra `testing`, but no MongoDB, broker or worker."""
 
 from config.celery import app
 from django.core import mail

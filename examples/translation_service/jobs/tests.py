@@ -1,4 +1,4 @@
-"""`python manage.py test` needs PostgreSQL, but no MongoDB, broker, worker or API."""
+"""`python manage.py test` needs PostgreSQL and the extra `testing`, but no MongoDB, broker, worker or API."""
 
 import logging
 from unittest import mock
@@ -26,19 +26,51 @@ def user_of(name):
     return user
 
 
-class JobTests(TestCase):
+class ServiceTestCase(TestCase):
     def setUp(self):
         logging.disable(logging.ERROR)  # Some tasks fail on purpose, and no webhook is subscribed.
         self.addCleanup(logging.disable, logging.NOTSET)
-        self.kit = self.enterContext(OutboxTest(app=app))
         self.api = self.enterContext(mock.patch("httpx.post", return_value=TRANSLATED))
-        self.client.force_login(user_of("acme"))
+
+    def submit_job(self, tenant):
+        self.client.force_login(user_of(tenant))
         self.form = {"token": uuid4(), "text": "<b>Hello</b>\n\nGood morning"}
         self.url = self.client.post("/", self.form).url
 
     def assert_shows(self, text, *, billed):
         self.assertContains(self.client.get(self.url), text)
         self.assertContains(self.client.get("/"), f"Billed so far: {billed} cents")
+
+
+class FaultTests(ServiceTestCase):
+    """Each scenario is repeated with one fault at a time. A new tenant gives each repetition its own data."""
+
+    def test_an_approved_job_is_translated_and_billed_once(self):
+        for number, kit in enumerate(OutboxTest.with_faults(app=app)):
+            with kit:
+                tenant = f"tenant-{number}"
+                self.api.reset_mock()
+                self.submit_job(tenant)
+                self.client.post(f"{self.url}approve/")
+                kit.run_to_the_end()
+                self.assert_shows("Done", billed=15)
+                self.assertEqual(self.api.call_count, 2)
+                self.assertEqual(len(kit.events("job.done", tenant=tenant)), 1)
+
+    def test_an_undecided_job_expires(self):
+        for number, kit in enumerate(OutboxTest.with_faults(app=app)):
+            with kit:
+                self.submit_job(f"tenant-{number}")
+                kit.run_for("4d")
+                self.assert_shows("Not approved in time", billed=0)
+                kit.assert_delivered("jobs.tasks.process_job")
+
+
+class JobTests(ServiceTestCase):
+    def setUp(self):
+        super().setUp()
+        self.kit = self.enterContext(OutboxTest(app=app))
+        self.submit_job("acme")
 
     def test_an_approved_job_is_billed_and_announced(self):
         self.kit.run_for("2d")

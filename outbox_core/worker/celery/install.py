@@ -84,7 +84,7 @@ def install(  # noqa: PLR0913 - keyword options
 
     ```python
     app = Celery("shop")
-    outbox = install(app, durable="shop.*")
+    outbox = install(app, durable="shop.*", strict="0.7")
     ```
 
     The app's workers and beat then run durable tasks and observers. This neither connects nor loads the app's

@@ -1,0 +1,297 @@
+"""A scenario for each workflow of the manual and the examples, which must hold in every round of `with_faults`.
+
+This is a script because the programs register tasks for the whole process, often under the same names.
+Its arguments are those that `programs.workflows` yields. It prints the number of faults that it has injected.
+"""
+
+import os
+import sys
+from collections import defaultdict
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from unittest import mock
+
+from bson import ObjectId
+from celery import Celery
+from pymongo import AsyncMongoClient, MongoClient
+
+from outbox_core import DurableTask, OutboxTransaction, StepTimeoutError, install
+from outbox_core.testing import OutboxTest
+from tests.manual.programs import programs_of
+
+SCENARIOS = {}
+shop = ModuleType("shop")
+faults = []
+
+
+def scenario(path, function):
+    """Register the scenario for the workflows of this name in a file. It gets the code of their program."""
+
+    def register(check):
+        SCENARIOS[path, function] = check
+        return check
+
+    return register
+
+
+def run(code, **names):
+    vars(shop).update(names)
+    exec(compile(code, "<program>", "exec", dont_inherit=True), vars(shop))  # noqa: S102 - the project's own code
+
+
+def run_with_app(code, **names):
+    """Run a program that leaves out its app."""
+    app = Celery("shop")
+    run(code, app=app, outbox=install(app, durable=["shop.*"], strict="0.7"), DurableTask=DurableTask, **names)
+
+
+def rounds(**options):
+    for test in OutboxTest.with_faults(app=shop.app, **options):
+        yield test
+        if test.fault:
+            faults.append(test.fault)
+
+
+def signalled(test, result, name, value=None):
+    """Check that a task waits, send its signal, and return its result."""
+    test.run_for("1h")
+    assert not result.ready(), result.result
+    shop.outbox.signal(result.id, name, value)
+    test.run_to_the_end()
+    return result.get()
+
+
+@contextmanager
+def mocked_collections():
+    """Replace a transaction's database and session, which are None in the kit, and yield the collections by name."""
+    collections = defaultdict(mock.MagicMock)
+    database = mock.MagicMock()
+    database.__getitem__.side_effect = collections.__getitem__
+    database.client.__getitem__.return_value = database
+    with mock.patch.multiple(OutboxTransaction, database=database, session=mock.Mock(client=database.client)):
+        yield collections
+
+
+def inserted(collection):
+    return [call.args[0] for call in collection.insert_one.call_args_list]
+
+
+@scenario("README.md", "refund")
+def readme(code):
+    lines = []
+    run(programs_of("README.md")[0] + code, print=lines.append)
+    for test in rounds():
+        with test:
+            lines.clear()
+            signalled(test, shop.refund.delay(17), "approved", "Ann")
+            assert lines == ["Please approve refund 17", "Refund 17 approved by Ann"]
+
+
+@scenario("docs/tutorial.md", "fulfil")
+def tutorial(code):
+    ledger = Path("ledger.txt")
+    run(programs_of("docs/tutorial.md")[0] + code)
+    for test in rounds():
+        with test:
+            ledger.write_text("")
+            signalled(test, shop.fulfil.delay(17), "approved", "Ann")
+            assert ledger.read_text() == "charged 17\nshipped 17, approved by Ann\n"
+
+
+@scenario("outbox_core/tasks/steps/api.py", "fulfil")
+def docstring(code):
+    lines = []
+    run_with_app(code, print=lines.append)
+    for test in rounds():
+        with test:
+            lines.clear()
+            assert signalled(test, shop.fulfil.delay(17), "approved", "Ann") == "Approved by Ann"
+            assert lines == ["Reserved 17"]
+
+
+@scenario("docs/how-to/change.md", "checkout")
+def changed_result(code):
+    run_with_app(code)
+    for test in rounds():
+        with test:
+            assert signalled(test, shop.checkout.delay(), "approved") == {"cents": 1200, "currency": "EUR"}
+
+
+@scenario("docs/how-to/release-workflow.md", "process")
+def review(code):
+    services = mock.Mock()
+    run_with_app(code, rate={"good": 0.95, "poor": 0.5}.get, ask_reviewer=services.ask, bill=services.bill)
+    services.ask.return_value = services.bill.return_value = None
+    for is_accepted in (True, False):
+        for test in rounds():
+            with test:
+                services.reset_mock()
+                outcome = signalled(test, shop.process.delay("poor"), "review", is_accepted)
+                good = shop.process.delay("good")
+                test.run_to_the_end()
+                assert (outcome, good.get()) == ("billed" if is_accepted else "rejected", "billed")
+                billed = ["poor", "good"] if is_accepted else ["good"]
+                assert services.mock_calls == [mock.call.ask("poor"), *map(mock.call.bill, billed)]
+
+
+class OutOfStockError(Exception):
+    pass
+
+
+class Warehouse:
+    """The functions that the guide to steps leaves to the application."""
+
+    def __init__(self):
+        self.lines = []
+        self.errors = []
+
+    def names(self):
+        return {"charge_card": self.charge, "ship": self.ship, "refund": self.refund, "OutOfStock": OutOfStockError}
+
+    def charge(self, order_id, key):
+        assert key
+        self.lines.append(f"charged {order_id}")
+        return f"payment-{order_id}"
+
+    def ship(self, order_id):
+        if self.errors:
+            raise self.errors.pop()
+        self.lines.append(f"shipped {order_id}")
+
+    def refund(self, payment):
+        self.lines.append(f"refunded {payment}")
+
+
+@scenario("docs/how-to/steps.md", "fulfil")
+def approval(code):
+    warehouse = Warehouse()
+    definition, _, call = code.rpartition("\n\n\n")
+    run_with_app(definition, **warehouse.names())
+    for test in rounds():
+        with test:
+            warehouse.lines.clear()
+            run(call)
+            signalled(test, shop.fulfil.AsyncResult("order-17"), "approved")
+            unanswered = shop.fulfil.delay(18)
+            test.run_for("8d")
+            assert isinstance(unanswered.result, StepTimeoutError)
+            assert warehouse.lines == ["charged 17", "shipped 17", "charged 18"]
+
+
+@scenario("docs/how-to/steps.md", "quote")
+def prices(code):
+    run_with_app(code)
+    for test in rounds():
+        with test:
+            result = shop.quote.delay(["book", "pen"])
+            test.run_to_the_end()
+            assert result.get() == 15
+            test.assert_delivered(shop.price_of, times=2)
+
+
+@scenario("docs/how-to/steps.md", "checkout")
+def compensation(code):
+    warehouse = Warehouse()
+    run_with_app(code, **warehouse.names())
+    cases = [
+        ([], None, "shipped 18"),
+        ([ConnectionError], None, "shipped 18"),
+        ([OutOfStockError], "refunded", "refunded payment-18"),
+    ]
+    for errors, outcome, last_line in cases:
+        for test in rounds():
+            with test:
+                warehouse.lines.clear()
+                warehouse.errors = list(errors)
+                result = shop.checkout.delay(18)
+                test.run_to_the_end()
+                assert result.get() == outcome
+                assert warehouse.lines == ["charged 18", last_line]
+
+
+@scenario("docs/how-to/testing.md", "deliver")
+def own_test(code):
+    run_with_app(code.replace("OutboxTest.with_faults(app=app)", "rounds()"), rounds=rounds)
+    shop.test_an_order_is_charged_and_shipped_once()
+
+
+def send_receipt(_order_id): ...
+
+
+@scenario("docs/how-to/transactions.md", "fulfil")
+def invoice(code):
+    names = {"install": install, "DurableTask": DurableTask, "asynccontextmanager": asynccontextmanager}
+    run(code, app=Celery("shop"), os=os, AsyncMongoClient=AsyncMongoClient, **names)
+    shop.send_receipt = shop.app.task(send_receipt, name="shop.send_receipt", base=DurableTask)
+    is_async = "async def fulfil" in code
+    with MongoClient(os.environ["OUTBOX_MONGO_URL"]) as client:
+        invoices = client["shop"]["invoices"]
+        # The kit has no database for a synchronous body, so that one writes without a transaction.
+        database = None if is_async else client["shop"]
+        for test in rounds():
+            with test, mock.patch.object(OutboxTransaction, "database", database):
+                invoices.delete_many({})
+                invoice_id = signalled(test, shop.fulfil.delay(17), "shipped")
+                assert list(invoices.find()) == [{"_id": ObjectId(invoice_id), "order": 17}]
+                test.assert_delivered(shop.send_receipt, times=1)
+        invoices.drop()
+
+
+@scenario("docs/how-to/fastapi.md", "ship")
+@scenario("examples/orders/orders.py", "ship")
+def orders(code):
+    collection = mock.AsyncMock()
+
+    @asynccontextmanager
+    async def connect():
+        yield collection
+
+    run(code)
+    for test in rounds(lifespan=connect):
+        with test:
+            collection.reset_mock()
+            signalled(test, shop.ship.delay("17"), "paid")
+            collection.update_one.assert_awaited_once_with({"_id": "17"}, {"$set": {"status": "shipped"}})
+            assert len(test.events("order.shipped")) == 1
+
+
+@scenario("examples/shop/tasks.py", "fulfil")
+def shop_example(code):
+    order_id = ObjectId()
+    run(code)
+    for test in rounds():
+        with test, mocked_collections() as collections:
+            shop.gateway = {shop.outbox.settings.mongo_db: collections}
+            collections["shipments"].insert_one.return_value.inserted_id = "shipment-1"
+            result = shop.fulfil.delay(order_id, 10)
+            test.drain_and_run_all()
+            shop.outbox.signal(result.id, "approved", "Ann")
+            test.drain_and_run_all()
+            assert result.get() == "shipment-1"
+            (charge,) = collections["gateway_charges"].update_one.call_args_list
+            assert inserted(collections["reservations"]) == [{"order": order_id, "charge": charge.args[0]["_id"]}]
+            assert inserted(collections["shipments"]) == [{"order": order_id, "approved_by": "Ann"}]
+
+
+@scenario("examples/demo/app.py", "charge")
+def demo(code):
+    run(code)
+    shop.time = SimpleNamespace(sleep=lambda _seconds: None)
+    shop.database = mock.MagicMock()
+    for test in rounds():
+        with test, mocked_collections() as collections:
+            shop.charge.delay("order-17")
+            test.run_to_the_end()
+            test.assert_delivered(shop.charge)
+            assert [(one["kind"], one["key"]) for one in inserted(collections["ledger"])] == [("payments", "order-17")]
+
+
+def main(path, position, function):
+    sys.modules["shop"] = shop
+    SCENARIOS[path, function](programs_of(path)[int(position)])
+    sys.stdout.write(str(len(faults)))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

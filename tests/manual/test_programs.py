@@ -1,0 +1,73 @@
+"""The programs of the manual and the examples use `strict="0.7"`, and `with_faults` finds no mistake in them."""
+
+import ast
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.manual.fault_scenarios import SCENARIOS
+from tests.manual.programs import ROOT, all_programs, programs_of, workflows
+
+WORKFLOWS = list(workflows())
+GRADUAL_MIGRATION = "docs/how-to/migrate.md"
+"""This page adds `strict` in its last step."""
+
+IN_DJANGO = {
+    ("docs/how-to/whole-service.md", "process_job"),
+    ("examples/translation_service/jobs/tasks.py", "process_job"),
+}
+"""The example's own tests use `with_faults`, and tests/django/test_whole_service.py runs them."""
+
+WITH_MONGODB = "docs/how-to/transactions.md"
+
+
+def test_each_program_selects_the_newest_checks():
+    installs = [
+        (path, ast.unparse(node))
+        for path, _position, tree in all_programs()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in {"install", "outbox_core.install"}
+    ]
+    assert {path for path, call in installs if "strict='0.7'" not in call} == {GRADUAL_MIGRATION}
+
+
+def test_each_workflow_has_a_scenario():
+    assert {(path, function) for path, _position, function in WORKFLOWS} == SCENARIOS.keys() | IN_DJANGO
+
+
+def run_scenario(folder, path, position, function, mongo_url="mongodb://127.0.0.1:1/"):
+    environment = {
+        **os.environ,
+        "PYTHONPATH": str(ROOT),
+        "CELERY_BROKER_URL": "memory://",
+        "OUTBOX_MONGO_URL": mongo_url,
+    }
+    command = [sys.executable, "-m", "tests.manual.fault_scenarios", path, str(position), function]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "OutboxWarning" not in done.stderr
+    can_have_faults = re.search(r"\.step\.(run|transaction)\(", programs_of(path)[position])
+    assert (int(done.stdout) > 0) == bool(can_have_faults)
+
+
+def cases(*, with_mongodb):
+    chosen = [
+        (path, position, function)
+        for path, position, function in WORKFLOWS
+        if (path, function) not in IN_DJANGO and (path == WITH_MONGODB) == with_mongodb
+    ]
+    return pytest.mark.parametrize(("path", "position", "function"), chosen)
+
+
+@pytest.mark.long
+@cases(with_mongodb=False)
+def test_a_workflow_has_its_outcome_under_each_fault(tmp_path, path, position, function):
+    run_scenario(tmp_path, path, position, function)
+
+
+@cases(with_mongodb=True)
+def test_a_workflow_writes_once_under_each_fault(tmp_path, mongo_server, path, position, function):
+    run_scenario(tmp_path, path, position, function, mongo_server.url)
