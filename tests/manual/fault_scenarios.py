@@ -8,6 +8,7 @@ import os
 import sys
 from collections import defaultdict
 from contextlib import asynccontextmanager, contextmanager
+from datetime import timedelta
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from unittest import mock
@@ -147,7 +148,7 @@ class Warehouse:
         self.errors = []
 
     def names(self):
-        return {"charge_card": self.charge, "ship": self.ship, "refund": self.refund, "OutOfStock": OutOfStockError}
+        return {"charge_card": self.charge, "ship": self.ship, "refund": self.refund}
 
     def charge(self, order_id, key):
         assert key
@@ -195,19 +196,51 @@ def compensation(code):
     warehouse = Warehouse()
     run_with_app(code, **warehouse.names())
     cases = [
-        ([], None, "shipped 18"),
-        ([ConnectionError], None, "shipped 18"),
-        ([OutOfStockError], "refunded", "refunded payment-18"),
+        ([], "SUCCESS", "shipped 18"),
+        ([ConnectionError], "SUCCESS", "shipped 18"),
+        ([ConnectionError] * 4, "FAILURE", "refunded payment-18"),
+        ([OutOfStockError], "FAILURE", "refunded payment-18"),
     ]
-    for errors, outcome, last_line in cases:
+    for errors, state, last_line in cases:
         for test in rounds():
             with test:
                 warehouse.lines.clear()
                 warehouse.errors = list(errors)
                 result = shop.checkout.delay(18)
                 test.run_to_the_end()
-                assert result.get() == outcome
+                assert result.state == state
                 assert warehouse.lines == ["charged 18", last_line]
+
+
+@scenario("docs/how-to/steps.md", "chase")
+def polling(code):
+    is_paid = mock.Mock()
+    run_with_app(code, is_paid=is_paid, timedelta=timedelta)
+    for answers, outcome in (([False, True], "paid"), ([False] * 7, "overdue")):
+        for test in rounds():
+            with test:
+                is_paid.reset_mock()
+                is_paid.side_effect = answers
+                result = shop.chase.delay(17)
+                test.run_to_the_end(within="8d")
+                assert (result.get(), is_paid.call_count) == (outcome, len(answers))
+
+
+@scenario("docs/how-to/steps.md", "pay_out")
+def payout(code):
+    bank = mock.Mock(**{"transfer.return_value": None, "reconcile.return_value": None})
+    transfer, reconcile = mock.call.transfer(17), mock.call.reconcile(17)
+    run_with_app(code, transfer=bank.transfer, reconcile=bank.reconcile)
+    for error, calls in ((None, [transfer]), (ConnectionError, [transfer, reconcile])):
+        for test in rounds():
+            with test:
+                bank.reset_mock()
+                bank.transfer.side_effect = error
+                shop.pay_out.delay(17)
+                test.run_to_the_end()
+                test.assert_delivered(shop.pay_out)
+                # The task handles this fault itself, and is meant not to try the transfer again.
+                assert bank.mock_calls == ([reconcile] if "'transfer' fails" in test.fault else calls)
 
 
 @scenario("docs/how-to/testing.md", "deliver")
@@ -217,6 +250,19 @@ def own_test(code):
 
 
 def send_receipt(_order_id): ...
+
+
+@scenario("docs/how-to/steps.md", "bill")
+def billing(code):
+    run_with_app(code)
+    shop.send_receipt = shop.app.task(send_receipt, name="shop.send_receipt")
+    for test in rounds():
+        with test, mocked_collections() as collections:
+            shop.bill.delay(17)
+            test.run_to_the_end()
+            assert inserted(collections["invoices"]) == [{"order": 17}]
+            test.assert_delivered(shop.bill)
+            test.assert_delivered(shop.send_receipt, times=1)
 
 
 @scenario("docs/how-to/transactions.md", "fulfil")
