@@ -229,7 +229,7 @@ class SettleReport:
     `failed` those that remain. `failures` gives the first 1,000 reasons by id. `rows` counts the calls that were stored
     for retried events. Failures from `until` onwards were skipped. `ended` is False if the process was interrupted;
     repeat the call to continue. `warnings` describes what else needs attention, and `remains` lists what an erasure
-    has left.
+    has left. `needs_despite` has the steps that a retry must name in `despite` for the tasks that it has refused.
     """
 
     settled: int = 0
@@ -241,6 +241,7 @@ class SettleReport:
     ended: bool = True
     warnings: tuple[str, ...] = ()
     remains: Remains = field(default_factory=Remains)
+    needs_despite: tuple[str, ...] = ()
 
     @property
     def seen(self) -> int:
@@ -257,8 +258,9 @@ class SettleReport:
             failures=failures,
             until=self.until or other.until,
             ended=self.ended and other.ended,
-            warnings=self.warnings + other.warnings,
+            warnings=tuple(dict.fromkeys(self.warnings + other.warnings)),
             remains=other.remains or self.remains,
+            needs_despite=tuple(dict.fromkeys(self.needs_despite + other.needs_despite))[:MAX_REPORTED_FAILURES],
         )
 
 

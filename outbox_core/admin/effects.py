@@ -113,6 +113,8 @@ class AdministeredEffects(EffectStore, Protocol):
         concurrent operations replays an effect, and no operation replays it twice. Skips effects that failed again
         after `upto`, and dead events (see `rematched`). Takes keys from `dead`; a non-string key is returned as its
         `repr`. Raises ContentionError if an effect is settled concurrently; retry the aborted transaction.
+
+        The request's `accepted` tasks lose the marks for which a retry is refused, unless they have run since.
         """
 
     def discard(

@@ -17,6 +17,7 @@ class OperatorRequest:
     """Who requested an action and why, for the audit log. `operation` identifies one command across its retries.
 
     A replay `from_start` forgets a task's steps. One `from_step` forgets those at `step_positions`.
+    `despite` names steps that have followed an error. `accepted` has the id and claim of each task that it covers.
     With `accept_changes`, a task that is made due loses its open wait.
     """
 
@@ -27,6 +28,8 @@ class OperatorRequest:
     from_step: str = ""
     step_positions: tuple[int, ...] = ()
     accept_changes: bool = False
+    despite: tuple[str, ...] = ()
+    accepted: tuple[tuple[str, str], ...] = ()
 
 
 def operator_request(by: object, why: object, operation: str) -> OperatorRequest:

@@ -29,6 +29,10 @@ without_postgres_option = click.option(
     "--without-postgres", is_flag=True, help="Go ahead although the workers' PostgreSQL cannot be reached."
 )
 
+despite_option = click.option(
+    "--despite", metavar="STEP", multiple=True, help="Retry although this step finished after the error. Repeatable."
+)
+
 confirmation_options = stacked(
     click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run."),
     by_or_login_option,
@@ -41,6 +45,12 @@ def report_document(action: str, report: SettleReport, *, dry_run: bool) -> dict
     """Return a report as --json prints it."""
     counts = {"action": action, "dry_run": dry_run, "changed": report.settled, "unchanged": report.taken}
     return {**counts, **fields_of(report, ("failures", "ended"))}
+
+
+def say_warnings(report: SettleReport) -> None:
+    """Print a report's warnings."""
+    for warning in report.warnings:
+        say(warning)
 
 
 def say_what_remains(report: SettleReport, label: Callable[[str], str]) -> None:

@@ -12,6 +12,7 @@ import click
 
 from outbox_core.admin.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.cli.bulk import ctrl_c, parse_rate, progress_bar
+from outbox_core.cli.changing import despite_option, say_warnings
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import (
     by_or_login_option,
@@ -324,6 +325,7 @@ def _add_settling_command(settling: Settling, *own_options: Decorator) -> None:
         dry_run: bool,
         as_json: bool,
         from_start: bool = False,
+        despite: tuple[str, ...] = (),
         **terms: Any,  # noqa: ANN401 - filter options
     ) -> None:
         filters = _Filter(**terms)
@@ -331,9 +333,11 @@ def _add_settling_command(settling: Settling, *own_options: Decorator) -> None:
         _require_selection(settling, letter_ids, filters, every=every)
         if not dry_run:
             require_why(why)
-        options = {"by": by, "why": why, "rate": per_second}
+        options = {"by": by, "why": why or "count", "rate": per_second}
         if from_start:
             options["from_start"] = True
+        if despite:
+            options["despite"] = despite
         with opened() as outbox:
             if letter_ids:
                 report, found = _settle_by_id(outbox, settling, letter_ids, options, dry_run=dry_run)
@@ -346,6 +350,7 @@ def _add_settling_command(settling: Settling, *own_options: Decorator) -> None:
 _add_settling_command(
     Settling.REPLAY,
     click.option("--from-start", is_flag=True, help="Run a task's finished steps again. Its signals are kept."),
+    despite_option,
 )
 _add_settling_command(Settling.DISCARD)
 
@@ -378,6 +383,8 @@ def _settle_by_id(
     letters = [item.letter for item in details if item.dead or item.state in extra_states]
     groups = Counter((item.tenant_id, item.kind, item.bot_id or item.consumer_id, item.error_class) for item in letters)
     found = [_group(*group, letters=count) for group, count in groups.items()]
+    if settling is Settling.REPLAY:
+        return outbox.replay_letters(*letter_ids, **options, dry_run=True), found
     return SettleReport(settled=len(letters), taken=len(details) - len(letters)), found
 
 
@@ -393,14 +400,14 @@ def _settle_by_filter(
     # Fix the time range first, so that the resume command selects the same dead letters.
     fixed = filters.fixed(outbox)
     letters = fixed.letters(outbox)
+    settle = letters.replay if settling is Settling.REPLAY else letters.discard
     if dry_run:
         found = [
             _group(tenant, group.kind, group.name, group.error_class, letters=count)
             for tenant, groups in letters.count().items()
             for group, count in groups.items()
         ]
-        return SettleReport(settled=sum(item["letters"] for item in found), until=letters.until), found
-    settle = letters.replay if settling is Settling.REPLAY else letters.discard
+        return settle(**options, dry_run=True), found
     resume_command = fixed.command(settling.value, **options)
     reports = [SettleReport(until=letters.until)]
 
@@ -424,6 +431,7 @@ def _settle_by_filter(
 
 
 def _print_report(settling: Settling, report: SettleReport, found: _Found | None, *, as_json: bool) -> None:
+    say_warnings(report)
     if as_json:
         fields = ("settled", "taken", "failed", "rows", "failures", "until", "ended")
         document = {"settling": settling.value, "dry_run": found is not None}
@@ -432,7 +440,13 @@ def _print_report(settling: Settling, report: SettleReport, found: _Found | None
     if found is not None:
         print_table(("tenant", "kind", "name", "error class", "count"), (tuple(group.values()) for group in found))
         echo(f"{counted(report.settled, 'dead letter')} would be {_DONE[settling]}")
-        return
+    else:
+        echo(_summary(settling, report))
+    for letter_id, why in report.failures.items():
+        say(f"{letter_id}: {' '.join(why.splitlines())}")
+
+
+def _summary(settling: Settling, report: SettleReport) -> str:
     parts = [f"{counted(report.settled, 'dead letter')} {_DONE[settling]}"]
     if report.rows:
         parts.append(f"{counted(report.rows, 'effect')} created for replayed events")
@@ -440,9 +454,7 @@ def _print_report(settling: Settling, report: SettleReport, found: _Found | None
         parts.append(f"{report.taken} were already replayed or discarded")
     if report.failed:
         parts.append(f"{report.failed} failed")
-    echo("; ".join(parts))
-    for letter_id, why in report.failures.items():
-        say(f"{letter_id}: {' '.join(why.split())}")
+    return "; ".join(parts)
 
 
 def _group(tenant: str, kind: str, name: str, error_class: str, *, letters: int) -> dict[str, Any]:

@@ -13,10 +13,12 @@ from outbox_core.cli.bulk import confirm, ctrl_c, parse_rate, progress_bar
 from outbox_core.cli.changing import (
     REMAINS_HELP,
     confirmation_options,
+    despite_option,
     remains_document,
     report_document,
     say_erasure_warnings,
     say_remains,
+    say_warnings,
     say_what_remains,
     without_postgres_option,
 )
@@ -41,7 +43,8 @@ if TYPE_CHECKING:
     from outbox_core.outbox import Outbox
 
 _HELP = {
-    TaskAction.RETRY: "Run failed tasks again.\n\nThey get a fresh set of retries, and keep their finished steps.",
+    TaskAction.RETRY: "Run failed tasks again.\n\nThey get a fresh set of retries, and keep their finished steps. "
+    "Under `strict`, a task that has finished steps after its error is refused until --despite names them.",
     TaskAction.RUN: "Run scheduled and retrying tasks now.\n\nThey still wait for a pause, a limit or an ordering key. "
     "Suspended tasks are included by id, --state suspended, --step or --accept-changes. They run their code again, and "
     "their waits do not end.",
@@ -92,7 +95,7 @@ def change_commands() -> list[click.Command]:
     accept = click.option(
         "--accept-changes", is_flag=True, help="Let tasks continue without returning to the wait that they are in."
     )
-    own = {TaskAction.RETRY: [from_start, from_step], TaskAction.RUN: [accept], TaskAction.MOVE: [to]}
+    own = {TaskAction.RETRY: [from_start, from_step, despite_option], TaskAction.RUN: [accept], TaskAction.MOVE: [to]}
     with_calls = click.option(
         "--with-calls",
         is_flag=True,
@@ -130,6 +133,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         as_json: bool,
         from_start: bool = False,
         from_step: str | None = None,
+        despite: tuple[str, ...] = (),
         to: str | None = None,
         accept_changes: bool = False,
         with_calls: bool = False,
@@ -145,7 +149,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
             require_why(why)
         options: dict[str, Any] = {"by": by, "why": why or "count", "rate": parse_rate(rate)}
         options |= {"from_start": from_start, "from_step": from_step, "to": to, "accept_changes": accept_changes}
-        options |= {"with_calls": with_calls, "without_postgres": without_postgres}
+        options |= {"with_calls": with_calls, "without_postgres": without_postgres, "despite": despite}
         is_erasure = action is TaskAction.ERASE
         with opened() as outbox:
             if is_erasure or action is TaskAction.AGAIN:
@@ -157,8 +161,8 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
             _warn_if_not_consumed(outbox, to)
             if is_erasure:
                 say_erasure_warnings(counts)
-            elif not task_ids:
-                _report_unselected(outbox, action, filters, counts)
+            else:
+                _report_counts(outbox, action, filters, counts, by_id=bool(task_ids))
             if not counts.seen:
                 filters.report_unknown(outbox)
             # A task that was erased before may still have a result in another backend.
@@ -166,7 +170,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
                 if counts.settled and not yes and (is_erasure or not task_ids):
                     say_remains(counts.remains)
                     _confirm(action, counts.settled, accept_changes=accept_changes)
-                total = counts.seen if action is TaskAction.AGAIN else counts.settled
+                total = counts.seen if action in {TaskAction.AGAIN, TaskAction.RETRY} else counts.settled
                 with progress_bar(action, lambda: total, hidden=as_json) as progress, ctrl_c() as stopping:
                     report = query.change(action, **options, as_of=counts.until, progress=progress, stopping=stopping)
         if action is TaskAction.AGAIN and report.taken:
@@ -203,9 +207,14 @@ def _warn_if_not_consumed(outbox: Outbox, queue: str | None) -> None:
         say(f"warning: no worker consumes the queue {queue}; start one with --queues={queue}")
 
 
-def _report_unselected(outbox: Outbox, action: TaskAction, filters: TaskFilter, counts: SettleReport) -> None:
-    for warning in counts.warnings:
-        say(warning)
+def _report_counts(
+    outbox: Outbox, action: TaskAction, filters: TaskFilter, counts: SettleReport, *, by_id: bool
+) -> None:
+    """Print the warnings of a count, and what a filter leaves out."""
+    if action is TaskAction.RETRY or not by_id:
+        say_warnings(counts)
+    if by_id:
+        return
     if action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:
         filters.report_left_out(outbox)
     if action in {TaskAction.CANCEL, TaskAction.TERMINATE}:

@@ -106,6 +106,7 @@ class ActionPage(Page):
             "about": about,
             "preview": preview,
             "steps": detail.explanation.steps if detail and verb == "retry" else (),
+            "named": self._despite().get("despite", ()),
             "rate": DEFAULT_RATE,
             "refresh": int(action.preview is not None and preview is None),
         }
@@ -126,7 +127,10 @@ class ActionPage(Page):
         return request.operation
 
     def _action(self) -> _Action:  # noqa: PLR0911 - one return per kind of action
-        match verb := self.given("do"):
+        verb = self.given("do")
+        if self._despite() and verb not in {"retry-tasks", "replay", "replay-all"}:
+            raise InvalidInputError("despite: applies only to a retry")
+        match verb:
             case "replay-all" | "discard-all":
                 return self._settle_all(verb.removesuffix("-all"))
             case "retry-tasks" | "run-tasks" | "cancel-tasks" | "terminate-tasks" | "again-tasks" | "cancel" | "run":
@@ -232,13 +236,13 @@ class ActionPage(Page):
         filters = self.filters(*DEAD_FILTERS)
         rate = require_rate(self.number("rate", DEFAULT_RATE))
         letters = find_letters(self.outbox, filters)
-        settle = getattr(letters, verb)
+        settle = partial(getattr(letters, verb), **self._despite())
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = settle(**request, rate=rate, progress=partial(setattr, job, "report"), stopping=job.stopping)
             return _summary(_TASKS_DONE[_SHOWN_VERBS[verb]], job.report)
 
-        preview = partial(letters.replay, **_PREVIEW)
+        preview = partial(settle, **_PREVIEW)
         back = self.link("dead", kind=self.given("kind"))
         return _Action(f"{_SHOWN_VERBS[verb].title()} failed work", filters, back, run, preview, "until")
 
@@ -251,7 +255,7 @@ class ActionPage(Page):
         if self.given("do") == "cancel":  # Unlike "cancel-tasks", it never discards failed work.
             filters["state"] = ",".join(states_for(TaskAction.CANCEL, discard=False))
         query = self.find_tasks(filters)
-        change: Callable[..., SettleReport] = partial(query.change, verb)
+        change: Callable[..., SettleReport] = partial(query.change, verb, **self._despite())
         if verb == "accept":
             change = partial(query.change, "run", accept_changes=True)
         options = {"rate": require_rate(self.number("rate", DEFAULT_RATE)), **self.filters("as_of")}
@@ -275,13 +279,20 @@ class ActionPage(Page):
 
     def _settle_one(self, verb: str) -> _Action:
         item = self.given("id")
+        settle = partial(getattr(self.outbox, f"{verb}_letters"), item, **self._despite())
 
         def run(job: ActionRun, **request: str) -> str:
-            job.report = getattr(self.outbox, f"{verb}_letters")(item, **request)
+            job.report = settle(**request)
             return _summary(_TASKS_DONE[_SHOWN_VERBS[verb]], job.report)
 
         back = self.link("delivery" if delivery_of(item) else "effect", id=item)
-        return _Action(f"{_SHOWN_VERBS[verb].title()} failed work", {"id": item}, back, run)
+        preview = partial(settle, **_PREVIEW) if verb == "replay" else None
+        return _Action(f"{_SHOWN_VERBS[verb].title()} failed work", {"id": item}, back, run, preview)
+
+    def _despite(self) -> dict[str, Any]:
+        """Return the option `despite`, if steps are named. Spaces may be a part of their names."""
+        names = RequestHandler.get_arguments(self, "despite", strip=False)
+        return {"despite": names} if names else {}
 
     def _call_again(self) -> _Action:
         target = self.filters("id", "tenant")

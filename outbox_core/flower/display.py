@@ -107,8 +107,12 @@ def breakable(name: str) -> str:
 
 
 def with_code(text: str) -> str:
-    """Return the markup of a sentence in which commands and code are between backticks."""
-    return re.sub(r"`([^`]+)`", r"<code>\1</code>", as_text(text.encode(errors="backslashreplace")))
+    """Return the markup of a sentence in which commands and code are between backticks. A step's name may have one."""
+    return re.sub(
+        r"`(outbox tasks retry .* --why REASON|[^`]+)`",
+        r"<code>\1</code>",
+        as_text(text.encode(errors="backslashreplace")),
+    )
 
 
 def number(value: object) -> str:

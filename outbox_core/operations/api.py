@@ -248,6 +248,8 @@ class OperatorMethods(Wiring):
         why: str,
         rate: int = DEFAULT_RATE,
         from_start: bool = False,
+        despite: Sequence[str] = (),
+        dry_run: bool = False,
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Replay dead letters by id; see `DeadLetters.replay`. Raises LetterNotFoundError before any write."""
@@ -263,6 +265,8 @@ class OperatorMethods(Wiring):
             why=why,
             rate=rate,
             from_start=from_start,
+            despite=despite,
+            dry_run=dry_run,
             stopping=stopping,
         )
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from itertools import chain
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from outbox_core.admin.dead_letters import (
     DeadFilter,
@@ -24,15 +25,20 @@ from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.ids import TASKS, require_id
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
+from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.states import EDGES, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import EffectNotFoundError, InvalidInputError, LetterNotFoundError
 from outbox_core.lifecycle.consumers import LetterState, letter_of_delivery
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.lifecycle.store import LifecycleDatabase
+from outbox_core.operations.despite import RetryReview, survey, with_despite
 from outbox_core.operations.masking import for_display
 from outbox_core.operations.replay import PageSettler, RateLimiter, with_retries
+from outbox_core.operations.tasks.reading import SEARCHED_ROWS, TaskReader
 from outbox_core.store import TenantStore
+from outbox_core.tasks.scan import TaskScan
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -161,13 +167,14 @@ class DeadLetters:
         counted = {tenant: self._count(tenant) for tenant in self._tenants("")}
         return {tenant: groups for tenant, groups in counted.items() if groups}
 
-    def replay(
+    def replay(  # noqa: PLR0913 - the options of `outbox dead replay`
         self,
         *,
         by: str,
         why: str,
         rate: int = DEFAULT_RATE,
         from_start: bool = False,
+        despite: Sequence[str] = (),
         dry_run: bool = False,
         progress: Callable[[SettleReport], object] | None = None,
         stopping: Callable[[], bool] | None = None,
@@ -178,14 +185,17 @@ class DeadLetters:
         its consumer's next poll. Anything dead-lettered after the call began or after the filter's `until` is skipped.
         Repeat an interrupted call to continue it, filtering on the report's `until` to exclude newer failures.
 
-        A task keeps its finished steps, unless `from_start` is set. It always keeps its signals.
+        A task keeps its finished steps, unless `from_start` is set. It always keeps its signals. `despite`
+        names the steps that may have finished after its error, as in `TaskQuery.change`.
 
         `dry_run` writes nothing and returns the count in `settled`. `progress` receives the report so far. `stopping`
         is called between pages and ends the replay by returning True.
         """
+        request = replace(with_despite(self._request(by, why), despite), from_start=from_start)
         if dry_run:
-            return self._dry_run(by, why, rate)
-        request = replace(self._request(by, why), from_start=from_start)
+            return self._dry_run(by, why, rate) + survey(self._reviews(request), request)
+        if request.despite:
+            survey(self._reviews(request), request)
         return self._settle(Settling.REPLAY, request, rate, progress, stopping)
 
     def discard(
@@ -241,6 +251,26 @@ class DeadLetters:
         bounded = self._bounded()
         counted = DeadLetters(self._store, self._runtime, self._tenant, bounded).count()
         return SettleReport(settled=sum(sum(groups.values()) for groups in counted.values()), until=bounded.until)
+
+    def _reviews(self, request: OperatorRequest) -> Iterator[RetryReview]:
+        """Review the replay of each matching task that has steps."""
+        store = cast("Store", self._store.effects if isinstance(self._store, BothDatabases) else self._store)
+        criteria = self._bounded()
+        has_effects = isinstance(store.tenant(DEFAULT_TENANT), TenantStore)
+        if not has_effects or not criteria.asks_for(LetterKind.EFFECT) or criteria.sub_id not in {"", TASKS}:
+            return
+        scan = TaskScan(
+            now=store.maintenance.now(),
+            states=(TaskState.FAILED,),
+            since=criteria.since,
+            until=criteria.until and criteria.until - _MILLISECOND,
+            tenant_id=self._tenant,
+            name=criteria.bot_id or None,
+            error=criteria.error_class or None,
+            with_steps=True,
+        )
+        for row in chain.from_iterable(TaskReader(store, self._runtime, None, ()).pages(scan, SEARCHED_ROWS)):
+            yield RetryReview(store.tenant(row.tenant_id), row, request.despite)
 
     def _bounded(self) -> DeadFilter:
         """Return the filter with `until` capped so that it includes the current millisecond and nothing later."""
@@ -359,18 +389,25 @@ def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
     why: str,
     rate: int,
     from_start: bool = False,
+    despite: Sequence[str] = (),
+    dry_run: bool = False,
     stopping: Callable[[], bool] | None = None,
 ) -> SettleReport:
     """Settle dead letters by id, across tenants. Those already settled count as `taken`.
 
     Raises LetterNotFoundError before writing anything.
     """
-    request = replace(operator_request(by, why, runtime.entropy.token()), from_start=from_start)
+    request = replace(with_despite(operator_request(by, why, runtime.entropy.token()), despite), from_start=from_start)
     runtime = stopped_by(stopping, runtime)
     limiter = RateLimiter(runtime, require_rate(rate))
     forbid_in_observer(f"{settling.value} dead letters")
-    found = [whole_letter(store, letter_id).letter for letter_id in letter_ids]
-    letters = {letter.letter_id: letter for letter in found}.values()
+    found = [whole_letter(store, letter_id) for letter_id in dict.fromkeys(letter_ids)]
+    letters = {whole.letter.letter_id: whole.letter for whole in found}.values()
+    if dry_run or request.despite:
+        refused = survey(_reviews_of(store, found, request), request)
+        if dry_run:
+            dead = sum(whole.dead for whole in found)
+            return SettleReport(settled=dead, taken=len(found) - dead) + refused
     report = SettleReport()
     for tenant in sorted({letter.tenant_id for letter in letters}):
         tenant_letters = [letter for letter in letters if letter.tenant_id == tenant]
@@ -378,6 +415,14 @@ def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
         if not report.ended:
             break
     return report
+
+
+def _reviews_of(source: LetterSource, found: Iterable[WholeLetter], request: OperatorRequest) -> Iterator[RetryReview]:
+    """The tasks are read again, because `WholeLetter.row` is masked for display."""
+    for letter in (whole.letter for whole in found if whole.dead and whole.letter.sub_id == TASKS):
+        store = cast("TenantStore", source.tenant(letter.tenant_id))
+        for task in store.effects.stored([letter.letter_id]).values():
+            yield RetryReview(store, task, request.despite)
 
 
 def whole_letter(source: LetterSource, letter_id: str) -> WholeLetter:

@@ -20,9 +20,10 @@ from outbox_core.engine.workflows.reruns import Rerun
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Tombstone, Undecodable
+from outbox_core.operations.despite import RetryReview
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.admin.dead_letters import DeadLetter
     from outbox_core.admin.operator_request import OperatorRequest
@@ -87,9 +88,8 @@ class PageSettler:
             for letter in page
             if letter.kind is LetterKind.EFFECT or (letter.kind is LetterKind.EVENT and not replays)
         ]
-        unfit = with_retries(self._runtime, lambda: self._unfit_to_replay(effects)) if replays and effects else {}
-        report = SettleReport(failed=len(unfit), failures=unfit)
-        report += self._effects([letter for letter in effects if letter.letter_id not in unfit])
+        report, reviews = with_retries(self._runtime, lambda: self._review(effects if replays else ()))
+        report += self._effects([letter for letter in effects if letter.letter_id not in report.failures], reviews)
         due = report.settled if replays else 0
         for letter in page:
             if letter.kind is LetterKind.EVENT and replays:
@@ -105,11 +105,23 @@ class PageSettler:
             self._runtime.hints.wake(self._store.tenant_id)
         return report + deliveries
 
-    def _unfit_to_replay(self, letters: Sequence[DeadLetter]) -> dict[str, str]:
+    def _review(self, letters: Sequence[DeadLetter]) -> tuple[SettleReport, dict[str, RetryReview]]:
+        """Return the refusals and warnings of a replay, and by their ids the reviews of the tasks that are fit."""
+        request = self._request
+        stored = self._store.effects.stored([letter.letter_id for letter in letters]).values() if letters else ()
+        failed = [row for row in stored if row.state == State.FAILED and (row.is_task or row.is_match)]
+        unfit = self._unfit_to_replay(failed)
+        reviews = {
+            row.effect_id: RetryReview(self._store, row, request.despite, request.step_positions)
+            for row in failed
+            if row.effect_id not in unfit and not request.from_start
+        }
+        report = SettleReport(failed=len(unfit), failures=unfit)
+        return sum((review.report() for review in reviews.values()), report), reviews
+
+    def _unfit_to_replay(self, failed: Sequence[StoredEffect]) -> dict[str, str]:
         """Return, by their ids, why some of these tasks must stay failed."""
         effects = self._store.effects
-        stored = effects.stored([letter.letter_id for letter in letters]).values()
-        failed = [row for row in stored if row.state == State.FAILED and (row.is_task or row.is_match)]
         if not failed:
             return {}
         revocations = effects.revocation_times([row.call_key for row in failed]) if self._by_filter else {}
@@ -123,18 +135,20 @@ class PageSettler:
                 unfit[row.effect_id] = "it was revoked; cancel it, or retry it by its id"
         return unfit
 
-    def _effects(self, letters: Sequence[DeadLetter]) -> SettleReport:
+    def _effects(self, letters: Sequence[DeadLetter], reviews: Mapping[str, RetryReview]) -> SettleReport:
         """Settle failed effects in one transaction, or individually if the store rejects any of them."""
         if not letters:
             return SettleReport()
+        accepted = [task for one in letters if one.letter_id in reviews for task in reviews[one.letter_id].accepted]
+        request = replace(self._request, accepted=tuple((task.effect_id, task.claim_id) for task in accepted))
         try:
-            settled = with_retries(self._runtime, lambda: self._commit(letters))
+            settled = with_retries(self._runtime, lambda: self._commit(letters, request))
         except DefinitiveError as error:
             if len(letters) == 1:
                 return _failed(letters[0], error)
             report = SettleReport()
             for letter in letters:
-                report += self._effects([letter])
+                report += self._effects([letter], reviews)
             return report
         count = sum(letter.letter_id in settled for letter in letters)
         if count:
@@ -143,16 +157,16 @@ class PageSettler:
             )
         return SettleReport(settled=count, taken=len(letters) - count)
 
-    def _commit(self, letters: Sequence[DeadLetter]) -> frozenset[str]:
+    def _commit(self, letters: Sequence[DeadLetter], request: OperatorRequest) -> frozenset[str]:
         effects = self._store.effects
         upto = max(letter.parked_at for letter in letters)
         settle = effects.replay if self._settling is Settling.REPLAY else effects.discard
         with self._store.transactions.begin() as transaction:
-            is_restart = self._settling is Settling.REPLAY and (self._request.from_start or self._request.from_step)
+            is_restart = self._settling is Settling.REPLAY and (request.from_start or request.from_step)
             before = effects.relatives([letter.event_id for letter in letters], transaction) if is_restart else ()
-            settled = settle(transaction, [letter.key for letter in letters], self._request, upto=upto)
+            settled = settle(transaction, [letter.key for letter in letters], request, upto=upto)
             restarted = [task for task in before if task.effect_id in settled and task.state == State.FAILED]
-            self._cancel_children(restarted, self._request.step_positions, transaction)
+            self._cancel_children(restarted, request.step_positions, transaction)
             task_ids = [letter.event_id for letter in letters if letter.sub_id == TASKS and letter.letter_id in settled]
             if task_ids:
                 self._tell_chords(effects.relatives(task_ids, transaction), transaction)

@@ -89,6 +89,8 @@ class TaskScan:
     error_at: str | None = None
     step: str | None = None
     workflows: bool = False
+    with_steps: bool = False
+    """Whether to leave out the tasks that have neither steps nor a failed run that had any."""
     open_waits: bool = False
     with_held: bool = False
     with_own: bool = False

@@ -100,6 +100,14 @@ class Dropped:
 
 
 @dataclass(frozen=True, slots=True)
+class DoneAfter:
+    """The names of the steps that a task has finished after its error, and whether an operator must name them."""
+
+    steps: tuple[str, ...]
+    refuses_retry: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Failed:
     """The attempt failed. The effect is retried while attempts remain, and then becomes failed: a dead letter."""
 
@@ -119,6 +127,8 @@ class Failed:
     """The last lines that the task logged."""
     error_step: str = ""
     """The label of the step that raised the exception."""
+    done_after: DoneAfter | None = None
+    """None if the run had no steps, or was killed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,6 +235,7 @@ class TransitionValues:
     error_class: str = ""
     error_at: str = ""
     error_step: str = ""
+    done_after: DoneAfter | None = None
     traceback: str = ""
     log: str = ""
     result: str = ""
@@ -272,6 +283,7 @@ class Settlement:
     error_class: str = ""
     error_at: str = ""
     error_step: str = ""
+    done_after: DoneAfter | None = None
     traceback: str = ""
     log: str = ""
     result: str = ""
@@ -299,6 +311,7 @@ class Settlement:
             error_class=self.error_class,
             error_at=self.error_at,
             error_step=self.error_step,
+            done_after=self.done_after,
             traceback=self.traceback,
             log=self.log,
             result=self.result,
@@ -363,6 +376,7 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
                 error_class=bounded_error_class(error_class),
                 error_at=error_at,
                 error_step=error_step,
+                done_after=outcome.done_after,
                 traceback=traceback,
                 log=log,
                 result=result,

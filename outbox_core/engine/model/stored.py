@@ -24,6 +24,7 @@ from outbox_core.engine.model.outcomes import (
     ENQUEUED,
     PROMOTED,
     UNSUCCESSFUL_OUTCOMES,
+    DoneAfter,
     DropReason,
 )
 from outbox_core.engine.model.repeats import REPEAT
@@ -527,6 +528,15 @@ class StoredEffect:
     def error_step(self) -> str:
         """The label of the step that raised its last error."""
         return stored_text(self.document, "error_step")
+
+    @property
+    def done_after(self) -> DoneAfter | None:
+        """The steps that have followed its last error, if its latest run has listed them."""
+        match self.document.get("done_after"):
+            case {"claim_id": claim_id, "steps": list(names), **others} if claim_id == self.claim_id:
+                steps = tuple(name for name in names if isinstance(name, str))
+                return DoneAfter(steps, others.get("refuses_retry") is True)
+        return None
 
     @property
     def is_suspended(self) -> bool:

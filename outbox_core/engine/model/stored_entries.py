@@ -157,6 +157,21 @@ class StepEntry:
         return self.document.get("caught") is True
 
     @property
+    def in_handler(self) -> bool:
+        """Whether it began while the task was handling an exception."""
+        return self.document.get("in_handler") is True
+
+    @property
+    def blocks_retry(self) -> bool:
+        """Whether it began in an exception handler, in an app that refuses a retry after it."""
+        return self.document.get("blocks_retry") is True
+
+    @property
+    def handled_by(self) -> str:
+        """For a step that was set aside, the label of a step that the task has run because of its failure."""
+        return stored_text(self.document, "handled_by")
+
+    @property
     def signal_position(self) -> str | None:
         """The key in `StoredEffect.signals` of the signal that ended a wait."""
         return str(self.document["signal"]) if "signal" in self.document else None

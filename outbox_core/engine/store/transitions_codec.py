@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS, SHORTEST_RETENTION
 from outbox_core.engine.model.chunks import chunk_ids
 from outbox_core.engine.model.effect import RESTORED, TASK
-from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.model.outcomes import DoneAfter, DropReason
 from outbox_core.engine.model.states import (
     BLOCK,
     CRASHED,
@@ -279,12 +279,13 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         details = {"traceback": values.traceback, "error_at": values.error_at, "log": values.log}
         details["error_step"] = values.error_step
         fields |= {name: {"$literal": text} if text else "$$REMOVE" for name, text in details.items()}
+        fields["done_after"] = _done_after(values.done_after) if values.done_after else "$$REMOVE"
     if values.is_refusal:
         fields["refusals"] = _plus_one("refusals")
     if values.calls_ordinary:
         fields["calls_ordinary"] = True
     if values.from_start:
-        fields |= dict.fromkeys(("steps", "waits_for", "set_aside", *PATH_FIELDS), "$$REMOVE")
+        fields |= dict.fromkeys(("steps", "waits_for", "set_aside", "done_after", *PATH_FIELDS), "$$REMOVE")
     if values.path is not None:
         fields |= path_fields(values.path)
     if values.failed_steps is not None:
@@ -302,6 +303,18 @@ def _given(values: TransitionValues) -> dict[str, Any]:
     if values.placement is not None:
         fields |= {name: {"$literal": value} for name, value in values.placement.fields().items()}
     return fields
+
+
+def _done_after(done: DoneAfter) -> dict[str, Any]:
+    """Return the steps that followed an error, with their claim, because release 0.6.0 never removes the field."""
+    return {"claim_id": "$claim_id", "steps": {"$literal": list(done.steps)}, "refuses_retry": done.refuses_retry}
+
+
+def despite_update() -> list[dict[str, Any]]:
+    """Return the update after which neither an operator's tool nor a worker refuses to retry a failed task."""
+    unmarked = {"$map": {"input": "$set_aside", "in": {"$mergeObjects": ["$$this", {"handled_by": ""}]}}}
+    set_aside = {"$cond": [{"$isArray": "$set_aside"}, unmarked, "$set_aside"]}
+    return [{"$set": {"set_aside": set_aside, "done_after": _done_after(DoneAfter((), refuses_retry=False))}}]
 
 
 def _reclaim(values: TransitionValues) -> dict[str, Any]:

@@ -43,6 +43,8 @@ class Rerun:
         """The stored queues of the tasks that were made due."""
         self.unstored: set[str] = set()
         """The ids that `restart` has not found, such as those of a chain's later tasks."""
+        self.restarted: list[StoredEffect] = []
+        """The tasks that `restart` runs again, as they were before."""
         self.found_remaining = False
         """Whether `restart` has found a task that has not succeeded."""
 
@@ -80,6 +82,7 @@ class Rerun:
             elif task.has_failed:
                 failed.append(task)
         self._store.effects.rerun(self._transaction, _ids(failed), _ids(replaced), cause)
+        self.restarted += failed
         for task in failed:
             self.queues.add(task.queue)
             self.reopen(task.members, queue)

@@ -11,6 +11,7 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.outcomes import CANCELLED, DISCARDED, DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.steps import StepKind
+from outbox_core.operations.despite import RetryReview, despite_flags
 from outbox_core.operations.explain.history import held_text, moment, span, wait_text
 from outbox_core.operations.explain.steps import describe_signals, describe_wait
 from outbox_core.operations.tasks.model import stored_task
@@ -97,6 +98,8 @@ def own_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
         yield "a worker has reserved it, and starts it when a process is free or else gives it back"
     elif effect.state == State.CLAIMED:
         yield from _running_reasons(context, effect, has_lease=is_later)
+    elif effect.state == State.FAILED:
+        yield from _refusal_reasons(context, effect)
     elif not effect.is_unfinished:
         return
     elif effect.is_revoked:
@@ -134,10 +137,20 @@ def _held_reasons(context: ExplainContext, effect: StoredEffect, wait: WaitSumma
     when = f"at {moment(due)}, in {span(due - context.now)}" if due and due > context.now else "by the next free worker"
     yield f"its code has taken another path since it began to wait, so the run was stopped; it is tried again {when}"
     yield f"to keep the wait, roll back the release, or keep the old path with `self.step.patched`; see {_GUIDE}"
-    tenant = "" if effect.tenant_id == DEFAULT_TENANT else f" --tenant {shlex.quote(effect.tenant_id)}"
-    command = f"outbox tasks run {shlex.quote(one_line(effect.task_id))}{tenant} --accept-changes --why REASON"
-    yield f"to continue without the wait, use `{command}`"
+    yield f"to continue without the wait, use `{_command('run', effect, '--accept-changes')}`"
     yield "if a test decides whether it waits, as in `while not ready(): self.step.sleep(...)`, put the test in a step"
+
+
+def _refusal_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
+    review = RetryReview(context.store, effect)
+    if review.missing:
+        yield f"a retry needs --despite, because {review.problem}"
+        yield f"if a retry is still safe, use `{_command('retry', effect, despite_flags(review.missing))}`"
+
+
+def _command(action: str, effect: StoredEffect, options: str) -> str:
+    tenant = "" if effect.tenant_id == DEFAULT_TENANT else f" --tenant {shlex.quote(effect.tenant_id)}"
+    return f"outbox tasks {action} {shlex.quote(one_line(effect.task_id))}{tenant} {options} --why REASON"
 
 
 def _step_reason(effect: StoredEffect) -> str:

@@ -21,9 +21,11 @@ from outbox_core.engine.workflows.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
+from outbox_core.operations.despite import RetryReview, survey, with_despite
 from outbox_core.operations.erasing.postgres import PostgresAccess, reach_postgres
 from outbox_core.operations.erasing.searching import CountingSearch
 from outbox_core.operations.erasing.tasks import TaskEraser
+from outbox_core.operations.explain.steps import positions_from
 from outbox_core.operations.replay import RateLimiter
 from outbox_core.operations.tasks.accepting import Accepter
 from outbox_core.operations.tasks.again import Repeater, retention_warnings
@@ -171,6 +173,7 @@ class TaskQuery:
         rate: int = DEFAULT_RATE,
         from_start: bool = False,
         from_step: str | None = None,
+        despite: Sequence[str] = (),
         to: str | None = None,
         new_id: str | None = None,
         accept_changes: bool = False,
@@ -199,6 +202,10 @@ class TaskQuery:
         A retry leaves expired tasks failed, and revoked ones unless they were selected by id. `failures` names them.
         A retry `from_step` forgets that finished step and those after it, and leaves alone the tasks without it.
 
+        Under `strict`, a retry refuses a task that has finished steps after its error, or whose failed called tasks
+        have, unless `despite` names those that it keeps. The report's `needs_despite` lists them. Without `strict`, the
+        report has a warning. Naming a step that no selected task has finished raises InvalidInputError.
+
         A filter cannot change the members of a wide group that are not stored yet. They count as `failed`.
 
         `dry_run` only counts, in `settled`. Pass its report's `until` as `as_of` to leave alone the tasks that were
@@ -206,7 +213,7 @@ class TaskQuery:
         """
         wanted = require_action(action)
         request = operator_request(by, why, self._runtime.entropy.token())
-        request = _with_restart(request, wanted, from_start=from_start, from_step=from_step)
+        request = _with_restart(with_despite(request, despite), wanted, from_start=from_start, from_step=from_step)
         self._check_new_id(wanted, new_id)
         if accept_changes and wanted is not TaskAction.RUN:
             raise InvalidInputError('accept_changes: applies only to the action "run"')
@@ -246,8 +253,10 @@ class TaskQuery:
             return _apply(repeater, repeater.pages(rate), limiter, replace(report, settled=0), progress)
         changer = self._changer(wanted, runtime, request, to)
         unstored = unstored_members(self._reader, scan, until)
+        needs_survey = wanted is TaskAction.RETRY and (dry_run or bool(request.despite))
+        refused = survey(self._reviews(scan, request), request) if needs_survey else SettleReport()
         if dry_run:
-            return report + unstored + self._count_changes(scan, from_step)
+            return report + unstored + self._count_changes(scan, from_step) + refused
         pages = self._reader.pages(scan, size)
         if wanted is TaskAction.RUN:
             pages = chain(pages, scheduled_since(self._reader, asked, until, size))
@@ -284,6 +293,15 @@ class TaskQuery:
         if search:
             search.check_other_copies(self._store.events, scan.tenant_id)
         return eraser.finish(report, partial(selected_among, self._reader, scan))
+
+    def _reviews(self, scan: TaskScan, request: OperatorRequest) -> Iterator[RetryReview]:
+        """Review the retry of each selected task that has steps."""
+        if TASK not in scan.kinds:
+            return
+        for row in chain.from_iterable(self._reader.pages(replace(scan, with_steps=True), SEARCHED_ROWS)):
+            forgotten = positions_from(row, request.from_step) if request.from_step else ()
+            if forgotten or not request.from_step:
+                yield RetryReview(self._store.tenant(row.tenant_id), row, request.despite, forgotten)
 
     def _count_changes(self, scan: TaskScan, from_step: str | None) -> SettleReport:
         if from_step is None:
@@ -377,6 +395,8 @@ def _with_restart(
     request: OperatorRequest, action: TaskAction, *, from_start: bool, from_step: str | None
 ) -> OperatorRequest:
     """Return the request with the place from which a retry continues. Raises InvalidInputError."""
+    if request.despite and action is not TaskAction.RETRY:
+        raise InvalidInputError('despite: applies only to the action "retry"')
     if from_step is None:
         return replace(request, from_start=from_start)
     if from_start or action is not TaskAction.RETRY:

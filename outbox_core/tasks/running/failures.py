@@ -12,6 +12,9 @@ from celery.exceptions import (
     MaxRetriesExceededError,
     Reject,
     Retry,
+    SoftTimeLimitExceeded,
+    TimeLimitExceeded,
+    WorkerLostError,
 )
 from celery.utils.functional import maybe_list
 
@@ -19,6 +22,7 @@ from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.tracebacks import place_of
 from outbox_core.common.user_code import has_refused
 from outbox_core.engine.model.outcomes import (
+    DoneAfter,
     Dropped,
     DropReason,
     Failed,
@@ -46,6 +50,7 @@ if TYPE_CHECKING:
 
 _REQUEUE_DELAY = timedelta(seconds=1)
 _ARGUMENTS_WAIT = timedelta(minutes=5)
+_INTERRUPTIONS = (SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError)
 
 
 class Failures:
@@ -105,7 +110,21 @@ class Failures:
             self.hidden = [*self.hidden, *self._steps.log.hidden()]
             step = self._steps.log.step_that_raised(error)
         failed = failure_from_exception(error, self.hidden)
-        return replace(failed, error_at=place, error_step=step, log=self.log.text(self.hidden))
+        return replace(
+            failed, error_at=place, error_step=step, done_after=self._done_after(error), log=self.log.text(self.hidden)
+        )
+
+    def _done_after(self, error: BaseException) -> DoneAfter | None:
+        """Return the steps that have followed an error, or None if the run cannot tell.
+
+        An interruption may not refer to the error that the task was handling.
+        """
+        if self._steps.log is None:
+            return None
+        steps = self._steps.log.done_after(error)
+        if not steps and isinstance(error, _INTERRUPTIONS):
+            return None
+        return DoneAfter(steps, self._run.runtime.checks.is_strict)
 
     def postponement(self, error: object) -> RetryLater | None:
         """Return the delay that an exception stands for. During a deploy, another worker may accept a new argument."""

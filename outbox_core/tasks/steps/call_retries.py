@@ -7,8 +7,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import task_key
 from outbox_core.engine.model.outcomes import DropReason, TransitionValues
+from outbox_core.engine.workflows.after_error import done_after_error
 from outbox_core.engine.workflows.chords import task_ids
 from outbox_core.engine.workflows.reruns import Rerun
 from outbox_core.errors import InvalidInputError
@@ -51,6 +53,7 @@ def restart_call(
     rerun = Rerun(run.store, run.entropy, opened.transaction)
     cause = TransitionValues(why=f"its caller {run.effect.task_id} was retried", operation=replay)
     rerun.restart(step.chord_id, ids, run.effect.queue, cause)
+    _check_restarted(run, rerun.restarted, is_automatic=not replay)
     missing = [part for part in chord.parts.values() if not part.succeeded and part.task_id in rerun.unstored]
     if missing and not rerun.found_remaining:
         raise InvalidInputError(
@@ -64,6 +67,17 @@ def restart_call(
     for queue in rerun.queues:
         opened.on_commit(partial(run.announce, queue))
     return replace(step, ended_claim="", handled_by="", at=run.now())
+
+
+def _check_restarted(run: ClaimedTask, tasks: Sequence[StoredEffect], *, is_automatic: bool) -> None:
+    """Fail a check if a called task has finished a step after its error, and no operator has named that step."""
+    for task in tasks:
+        done = done_after_error(task)
+        if done.refuses_retry and done.steps:
+            detail = f"called task {task.name} is retried, although {done.steps[0]!r} has followed its error"
+            run.runtime.checks.fail(
+                Check.HANDLED_STEP_RETRIED, task.name, detail, example=task.task_id, is_new=is_automatic
+            )
 
 
 def _is_changed(step: StoredStep, chord: Chord, digests: Sequence[str]) -> bool:

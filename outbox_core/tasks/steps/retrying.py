@@ -69,6 +69,8 @@ class RetryingStepLog(StoredStepLog):
     def _begin(self, name: str, number: int, kind: StepKind, arguments: Arguments) -> StoredStep:
         step = super()._begin(name, number, kind, arguments)
         self._after_errors.note_begun(step.key, self._numbers.branch(with_others=False), sys.exception())
+        if step.in_handler and not self.is_stored(step):  # A run that is killed cannot report `done_after`.
+            return replace(step, blocks_retry=self.run.runtime.checks.is_strict and not self._is_harmless(name))
         return step
 
     def _note_failure(self, step: StoredStep, error: Exception) -> StoredStep:
@@ -113,6 +115,9 @@ class RetryingStepLog(StoredStepLog):
     def is_final(self, error: BaseException) -> bool:
         """Return whether an error must not be retried: its step has no retries left, or a step has dealt with it."""
         return any(step.is_last_error for step in self._causes(error)) or bool(self.done_after(error))
+
+    def _needs_despite(self, error: BaseException) -> bool:
+        return self.run.runtime.checks.is_strict and bool(self.done_after(error))
 
     def done_after(self, error: BaseException) -> tuple[str, ...]:
         """Return the names of the steps that have finished after an error, except those that `allow` exempts."""

@@ -272,10 +272,9 @@ def test_handled_step_retried_fires(timed, kit, how, retries):
     service.start(partial(refunding, service, ship[how]))
     timed.broken.clear()
     kit.run_to_the_end()
-    for _ in range(2):
-        service.change("retry")
-        assert (service.state, service.done) == ("failed", ["refund"])
-        assert "step 'ship' is retried, although step 'refund' has handled" in service.error
+    assert ("step 'ship' is retried, although step 'refund' has handled" in service.error) == bool(retries)
+    assert service.change("retry").needs_despite == ("refund",)
+    assert (service.state, service.done) == ("failed", ["refund"])
     service.change("retry", from_start=True)
     assert service.done == ["refund", "ship"]
 
@@ -303,7 +302,7 @@ def test_handled_step_retried_passes_for_collected_errors(service):
     service.start(code)
     assert service.row.error_step == "a"
     service.flows.broken.clear()
-    service.change("retry")
+    service.change("retry", despite=["b"])
     assert (service.state, service.done) == ("succeeded", ["b", "a"])
 
 

@@ -29,7 +29,7 @@ from outbox_core.engine.model.outcomes import CANCELLED, DISCARDED, REMATCHED, T
 from outbox_core.engine.model.states import State
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, effect_document
-from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update, revoke_update
+from outbox_core.engine.store.transitions_codec import NOW, despite_update, edge_filter, edge_update, revoke_update
 from outbox_core.engine.workflows.paths_codec import WITH_OPEN_WAIT
 from outbox_core.engine.workflows.steps import FailedSteps
 from outbox_core.engine.workflows.steps_codec import CONTINUED
@@ -90,6 +90,8 @@ class AuditedChange:
         restart: dict[str, str | int] = {"from_start": 1} if self.request.from_start else {}
         if self.request.from_step:
             restart["from_step"] = self.request.from_step
+        if self.request.accepted:
+            restart["despite"] = ", ".join(self.request.despite)[:MAX_DETAIL_CHARS]
         if self.request.accept_changes:
             restart["accept_changes"] = 1
         return {**_settled_detail(effect), **self.extra_detail, **restart, "operation": self.request.operation}
@@ -111,6 +113,9 @@ class Changes(EffectCollections):
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
+        if claims := dict(request.accepted):
+            unchanged = {"_id": {"$in": list(claims)}, "claim_id": {"$in": list(claims.values())}}
+            self._update_all({**unchanged, "tenant_id": self._tenants}, despite_update(), transaction)
         only = {**NO_DEAD_EVENTS, **_dead_lettered_by(upto)}
         return self._audited(transaction, effect_ids, AuditedChange(states.REPLAY, AUDIT_REPLAYED, request, only=only))
 

@@ -40,6 +40,7 @@ _DATA = (
     "history",
     "waits_for",
     "error_step",
+    "done_after",
     *PATH_FIELDS,
     "chunks",
     "review_at",

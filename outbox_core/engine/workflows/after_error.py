@@ -1,0 +1,81 @@
+"""Find the steps that a failed task has finished after its error, such as a refund.
+
+A retry keeps those steps and goes on as though the error had never happened. Operators' tools may run without the app,
+so everything that decides whether they refuse a retry is read from the stored task.
+"""
+
+from __future__ import annotations
+
+from itertools import takewhile
+from typing import TYPE_CHECKING
+
+from outbox_core.common.check_catalogue import Check
+from outbox_core.engine.model.outcomes import DoneAfter
+from outbox_core.engine.model.states import State
+from outbox_core.engine.workflows.paths import step_label
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_entries import StepEntry
+    from outbox_core.engine.store.handles import EngineTenant
+
+
+def done_after_error(task: StoredEffect, forgotten: Collection[int] = ()) -> DoneAfter:
+    """Return the steps that have followed a task's error, except those at the positions that a retry forgets.
+
+    A run that was killed has not listed them, and nor has release 0.6.0. The steps themselves then show what they can.
+    """
+    dropped = set(map(str, forgotten))
+    kept = [step for position, step in task.steps.items() if position not in dropped]
+    kept_names = {Check.CALL_OUTSIDE_STEP.id, *(step.name for step in kept)}
+    found = task.done_after or _inferred(task)
+    return DoneAfter(tuple(name for name in found.steps if name in kept_names), found.refuses_retry)
+
+
+def _inferred(task: StoredEffect) -> DoneAfter:
+    steps = list(task.steps.values())
+    handlers = [step for step in (*_marked_handlers(task, steps), *_last_handlers(steps)) if step.value]
+    blocking = [step for step in handlers if step.blocks_retry]
+    names = dict.fromkeys(step.name for step in blocking or handlers)
+    return DoneAfter(tuple(names), refuses_retry=bool(blocking))
+
+
+def _marked_handlers(task: StoredEffect, steps: Sequence[StepEntry]) -> Iterator[StepEntry]:
+    """Yield the steps that have handled the failure of a step which a retry repeats."""
+    marked = {failed.handled_by for failed in task.set_aside_steps}
+    is_later = False
+    for step in steps:
+        is_marked = step_label(step.name, step.number) in marked
+        is_later |= is_marked
+        if is_marked or (is_later and step.in_handler):
+            yield step
+
+
+def _last_handlers(steps: Sequence[StepEntry]) -> Sequence[StepEntry]:
+    """Return the last steps, if they ran in an exception handler that a retry might not enter again.
+
+    It does enter the handler of a step whose failure is still stored.
+    """
+    start = len(steps) - len(list(takewhile(lambda step: step.in_handler, reversed(steps))))
+    return () if start and steps[start - 1].has_error else steps[start:]
+
+
+def failed_calls(store: EngineTenant, caller: StoredEffect) -> Iterator[StoredEffect]:
+    """Yield the failed tasks that run again if their caller is retried, and those that they have called in turn."""
+    seen = {caller.task_id}
+    ids = _restarted_by(caller) - seen
+    while ids:
+        seen |= ids
+        tasks = [task for task in store.effects.relatives(sorted(ids)) if task.has_failed or task.replaced_by]
+        yield from (task for task in tasks if not task.replaced_by)
+        ids = {task_id for task in tasks for task_id in _restarted_by(task)} - seen
+
+
+def _restarted_by(task: StoredEffect) -> set[str]:
+    stored = {(step.name, step.number) for step in task.steps.values()}
+    calls = [step for step in task.set_aside_steps if (step.name, step.number) not in stored]
+    if task.state == State.DONE:
+        calls += task.waiting_calls
+    return {*task.replaced_by, *(task_id for call in calls for task_id in call.children)}

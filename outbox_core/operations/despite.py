@@ -1,0 +1,125 @@
+"""Decide whether an operator may retry a task that has finished steps after its error; see `--despite`."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from outbox_core.admin.dead_letters import SettleReport
+from outbox_core.common.check_catalogue import Check
+from outbox_core.engine.workflows.after_error import done_after_error, failed_calls
+from outbox_core.engine.workflows.steps import require_name
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.store import TenantStore
+
+_LISTED = 10
+_LOOSE_CALL = Check.CALL_OUTSIDE_STEP.id
+
+
+@dataclass(frozen=True, slots=True)
+class _Finding:
+    """The steps that have followed the error of a task, which is the retried one or one that it has called."""
+
+    task: StoredEffect
+    steps: tuple[str, ...]
+    refuses_retry: bool
+
+
+class RetryReview:
+    """What a retry of one failed task would go on in spite of, given the steps that the operator has named."""
+
+    def __init__(
+        self, store: TenantStore, task: StoredEffect, despite: Sequence[str] = (), forgotten: Sequence[int] = ()
+    ) -> None:
+        """`forgotten` has the positions of the steps that a retry from a step runs again."""
+        self._task = task
+        # A retry from a step cancels the failed calls.
+        self._tasks = [task] if forgotten else [task, *failed_calls(store, task)]
+        self._open: list[_Finding] = []
+        self.accepted: list[StoredEffect] = []
+        """The tasks of which the operator has named every such step."""
+        for one in self._tasks:
+            done = done_after_error(one, forgotten)
+            if unnamed := tuple(name for name in done.steps if name not in despite):
+                self._open.append(_Finding(one, unnamed, done.refuses_retry))
+            elif done.steps:
+                self.accepted.append(one)
+
+    @property
+    def missing(self) -> tuple[str, ...]:
+        """The names without which the retry is refused."""
+        return tuple(dict.fromkeys(name for found in self._open if found.refuses_retry for name in found.steps))
+
+    @property
+    def names(self) -> set[str]:
+        """The names that `despite` may have."""
+        finished = {step.name for task in self._tasks for step in task.steps.values() if step.value}
+        return finished | {name for task in self._tasks for name in done_after_error(task).steps}
+
+    @property
+    def problem(self) -> str:
+        """Why the retry is refused."""
+        findings = [found for found in self._open if found.refuses_retry]
+        texts = (_what_happened(self._subject(found.task), found.steps) for found in findings[:_LISTED])
+        return "; ".join(texts)
+
+    def report(self) -> SettleReport:
+        """Return the refusal, or else the warnings with which the retry proceeds. It counts no task as `settled`."""
+        if missing := self.missing:
+            reason = f"{self.problem}; if a retry is still safe, add {despite_flags(missing)}"
+            return SettleReport(failed=1, failures={self._task.effect_id: reason}, needs_despite=missing)
+        warnings = (
+            f"{_what_happened(f'a call of {found.task.name}', found.steps)}, which a retry does not undo; to confirm "
+            f"that this is safe, add {despite_flags(found.steps)}"
+            for found in self._open
+        )
+        return SettleReport(warnings=tuple(dict.fromkeys(warnings)))
+
+    def _subject(self, task: StoredEffect) -> str:
+        return "it" if task is self._task else f"its called task {task.name} ({task.task_id})"
+
+
+def _what_happened(subject: str, names: Sequence[str]) -> str:
+    steps = [name for name in names if name != _LOOSE_CALL]
+    parts = ["made a call outside a step, which a retry repeats"] if _LOOSE_CALL in names else []
+    if steps:
+        parts.append(f"finished the step{'s' * (len(steps) > 1)} {', '.join(map(repr, steps))} after its error")
+    return f"{subject} {', and '.join(parts)}"
+
+
+def despite_flags(names: Iterable[str]) -> str:
+    """Return the options that name these steps, quoted for a shell."""
+    return " ".join(f"--despite {shlex.quote(name)}" for name in names)
+
+
+def with_despite(request: OperatorRequest, despite: object) -> OperatorRequest:
+    """Return the request with the steps that an operator has named. Raises InvalidInputError."""
+    names = [despite] if isinstance(despite, str) else despite
+    if not isinstance(names, list | tuple | set | frozenset):
+        raise InvalidInputError(f"despite: {despite!r:.60} must be a list of step names")
+    return replace(request, despite=tuple(dict.fromkeys(require_name(name, "despite") for name in names)))
+
+
+def survey(reviews: Iterable[RetryReview], request: OperatorRequest) -> SettleReport:
+    """Return the refusals and warnings of a retry, before it changes anything.
+
+    Its `settled` is negative, so that adding it to a count of the selected tasks takes the refused ones out.
+    Raises InvalidInputError if the request names a step that none of the tasks has finished.
+    """
+    report = SettleReport()
+    unknown = set(request.despite)
+    for review in reviews:
+        unknown -= review.names
+        if not request.from_start:
+            report += review.report()
+    if unknown:
+        needed = f"; the retry needs {despite_flags(report.needs_despite[:_LISTED])}" if report.needs_despite else ""
+        raise InvalidInputError(f"despite: no selected failed task has finished a step {min(unknown)!r}{needed}")
+    return replace(report, settled=-report.failed)
