@@ -290,8 +290,8 @@ class ActionPage(Page):
         return _Action(f"{_SHOWN_VERBS[verb].title()} failed work", {"id": item}, back, run, preview)
 
     def _despite(self) -> dict[str, Any]:
-        """Return the option `despite`, if steps are named. Spaces may be a part of their names."""
-        names = RequestHandler.get_arguments(self, "despite", strip=False)
+        """Return the option `despite`, if steps are named."""
+        names = RequestHandler.get_arguments(self, "despite")
         return {"despite": names} if names else {}
 
     def _call_again(self) -> _Action:

@@ -47,7 +47,7 @@ class RetryReview:
         """The tasks of which the operator has named every such step."""
         for one in self._tasks:
             done = done_after_error(one, forgotten)
-            if unnamed := tuple(name for name in done.steps if name not in despite):
+            if unnamed := tuple(name for name in done.steps if _as_shown(name) not in despite):
                 self._open.append(_Finding(one, unnamed, done.refuses_retry))
             elif done.steps:
                 self.accepted.append(one)
@@ -61,7 +61,8 @@ class RetryReview:
     def names(self) -> set[str]:
         """The names that `despite` may have."""
         finished = {step.name for task in self._tasks for step in task.steps.values() if step.value}
-        return finished | {name for task in self._tasks for name in done_after_error(task).steps}
+        listed = {name for task in self._tasks for name in done_after_error(task).steps}
+        return set(map(_as_shown, finished | listed))
 
     @property
     def problem(self) -> str:
@@ -86,6 +87,11 @@ class RetryReview:
         return "it" if task is self._task else f"its called task {task.name} ({task.task_id})"
 
 
+def _as_shown(name: str) -> str:
+    """Return a name without repeated spaces, which a command that was copied from a table or a web page has lost."""
+    return " ".join(name.split())
+
+
 def _what_happened(subject: str, names: Sequence[str]) -> str:
     steps = [name for name in names if name != _LOOSE_CALL]
     parts = ["made a call outside a step, which a retry repeats"] if _LOOSE_CALL in names else []
@@ -104,7 +110,8 @@ def with_despite(request: OperatorRequest, despite: object) -> OperatorRequest:
     names = [despite] if isinstance(despite, str) else despite
     if not isinstance(names, list | tuple | set | frozenset):
         raise InvalidInputError(f"despite: {despite!r:.60} must be a list of step names")
-    return replace(request, despite=tuple(dict.fromkeys(require_name(name, "despite") for name in names)))
+    shown = (_as_shown(require_name(name, "despite")) for name in names)
+    return replace(request, despite=tuple(dict.fromkeys(shown)))
 
 
 def survey(reviews: Iterable[RetryReview], request: OperatorRequest) -> SettleReport:

@@ -153,8 +153,9 @@ def test_erasure_removes_the_names(timed):
 
 
 def test_the_details_of_a_task_give_the_command(timed):
-    service = refunded(timed, handlers=("say $(no)",))
-    assert "`outbox tasks retry one --despite 'say $(no)' --why REASON`" in service.outbox.task("one").reasons[-1]
+    service = refunded(timed, handlers=("say  $(no)",))
+    assert "`outbox tasks retry one --despite 'say  $(no)' --why REASON`" in service.outbox.task("one").reasons[-1]
+    assert service.change("retry", despite=["say $(no)"]).settled == 1  # As a table shows it.
 
 
 def call_order(service, **options):
