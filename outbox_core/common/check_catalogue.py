@@ -207,7 +207,7 @@ class Check(Enum):
         Stage.CALL,
         "The task goes on as though the step had never failed, so it can ship an order that it has refunded.",
         (
-            "Return after a step that undoes work, or raise a new exception after the `except` block. An operator's "
+            "Return after a step that undoes work. An operator's "
             "retry is refused until it names the steps that have finished since the error, as in "
             "`outbox tasks retry --despite notify`. If such a step does no harm before a retry, as when it sends a "
             "notice, add it to `allow`, as in `handled-step-retried:shop.export/notify`."

@@ -167,7 +167,7 @@ EXAMPLES = {
         @app.task(on=Match(types=["order.placed"]), pydantic=True)
         def bill(event: Placed): ...
 
-        outbox.publish("order.placed", Order(unitPrice=5))
+        outbox.publish("order.placed", Order.model_validate({"unitPrice": 5}))
     """),
     "ordinary-call-in-transaction": example("""
         @app.task(name="crm.ping")  # It is not durable.

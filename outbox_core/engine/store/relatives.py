@@ -43,6 +43,8 @@ _FIELDS = [
     "place",
     "steps",
     "set_aside",
+    "claim_id",
+    "done_after",
     "replacement",
     "replaced_by",
     "continues",

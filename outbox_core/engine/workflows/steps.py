@@ -92,6 +92,8 @@ class StoredStep:
     """The same for the primary keys of the arguments that have no attribute `id`."""
     in_handler: bool = False
     """Whether it began while the task was handling an exception."""
+    blocks_retry: bool = False
+    """Whether it is `in_handler`, and the app refuses an operator's retry after it unless that names it."""
     handled_by: str = ""
     """For a step in `Workflow.set_aside`, the label of a step that the task has run because of its failure."""
 

@@ -58,6 +58,7 @@ class StepsAfterErrors:
         errors = {id(error) for error in errors_in(ending, self._failures)}
         failed = {at: step.key for at, (error, step) in enumerate(self._failures) if id(error) in errors}
         first_failure = min(failed, default=len(self._failures))
+        errors |= {id(error) for key in failed.values() for error in self.unstored_errors_before(key)}
         failed_runners = {self._begun[key].branch.runner for key in failed.values() if key in self._begun}
         bystanders = set()
         after: list[StepKey] = []
@@ -70,6 +71,12 @@ class StepsAfterErrors:
             elif not begun.branch.is_body and runner not in failed_runners:
                 bystanders.add(runner)
         return after
+
+    def unstored_errors_before(self, key: StepKey) -> list[BaseException]:
+        """Return the errors in whose handler a step began, unless a step raised one, as it would again in a retry."""
+        handled = list(errors_in(self._begun[key].handled, self._failures)) if key in self._begun else []
+        is_stored = any(error is failure for error in handled for failure, _step in self._failures)
+        return [] if is_stored else handled
 
     def take_errors(self) -> list[BaseException]:
         """Return and forget the exceptions that were being handled."""

@@ -44,6 +44,8 @@ class CheckedStepLog(RetryingStepLog):
         self._loose_call = ""
         """The first call, event or signal that the run has made outside its steps, until that has failed a check."""
         self._has_failed_for_call = False
+        self._earlier_handlers: list[str] = []
+        """The names of the steps that have handled an earlier failure of a step that this run has repeated."""
         self.path.follows_no_call = self._checks.is_0_7
         self._repeatable: set[StepKey] = set()
         """The steps that could run again before the open wait, because they are in a parallel branch."""
@@ -210,6 +212,8 @@ class CheckedStepLog(RetryingStepLog):
         later = dropwhile(lambda step: step.label != failed.handled_by, stored)
         handlers = [step.label for step in later if step.in_handler and step.value] or [failed.handled_by]
         if harmful := [label for label in handlers if not self._is_harmless(split_label(label)[0])]:
+            if self._checks.is_strict:
+                self._earlier_handlers += [split_label(label)[0] for label in harmful]
             detail = f"step {failed.label!r} is retried, although step {harmful[0]!r} has handled its failure"
             self._fail(Check.HANDLED_STEP_RETRIED, detail)
 
@@ -307,10 +311,11 @@ class CheckedStepLog(RetryingStepLog):
         return [new_step[1].key] if new_step else []
 
     def done_after(self, error: BaseException) -> tuple[str, ...]:
-        """Also name the check that has refused a call outside a step, because a retry repeats that call."""
+        """Also name the steps for which the run was refused, and the check that has refused a call outside a step."""
         check = Check.CALL_OUTSIDE_STEP
         is_refused = self._has_failed_for_call and self._checks.refuses(check, self.task.name, is_new=True)
-        return (check.id, *super().done_after(error)) if is_refused else super().done_after(error)
+        steps = tuple(dict.fromkeys([*self._earlier_handlers, *super().done_after(error)]))
+        return (check.id, *steps) if is_refused else steps
 
     def _report_single_uses(self) -> None:
         if names := self._values.single_uses() or self._keys.single_uses():

@@ -77,6 +77,8 @@ class RetryingStepLog(StoredStepLog):
         """Raise Suspension if the step will be tried again. A called task has its own retries."""
         if step.kind in WAITS or step.succeeded or not has_retry_steps(self.task):
             return super()._note_failure(step, error)
+        if any(map(self.done_after, self._after_errors.unstored_errors_before(step.key))):
+            return super()._note_failure(step, error)  # Another run might skip this handler, which has done work.
         if isinstance(error, RetryLater) and self.now() < self.run.postponable_until(is_renewed=self.has_progressed):
             self._stop(Postponed(error.delay, str(error)))
         if not self.is_inside_autoretry or isinstance(error, _NEVER_RETRIED) or not autoretry_covers(self.task, error):

@@ -295,12 +295,17 @@ class StoredStepLog(StepLog):
             if step.succeeded:
                 self._set_aside[step.key] = aside
             elif step.chord_id or handled_by:
-                claim_id = self.run.claim_id if step in self._raised and step in causes else ""
+                may_continue = step in self._raised and step in causes and not self._needs_despite(ending)
+                claim_id = self.run.claim_id if may_continue else ""
                 self._set_aside[step.key] = replace(aside, error="", ended_claim=claim_id)
         keys = [step.key for step in failed]
         if keys:
             positions = tuple(self._positions[key] for key in keys if key in self._positions)
             self.run.remove_steps(FailedSteps(positions, tuple(self._set_aside.values())))
+
+    def _needs_despite(self, error: BaseException) -> bool:  # noqa: ARG002 - for subclasses
+        """Return whether only an operator who names the steps that followed this error may continue the task."""
+        return False
 
     def _handler_of(self, failed: StoredStep) -> str:
         """Return the label of a step that has done work because of a failure, or "". A wait does none."""

@@ -118,6 +118,20 @@ def test_an_error_between_steps_is_not_retried_once_a_step_has_followed_it(timed
     assert (service.state, gateway.tries["refund"]) == (state, 1)
 
 
+def test_a_step_of_such_a_handler_is_not_retried_because_the_next_run_might_skip_the_handler(timed, gateway):
+    def code(step):
+        try:
+            gateway("address", 1)
+            step.run("ship", gateway, "ship")
+        except ConnectionError:
+            step.run("refund", gateway, "refund")
+            step.run("notify", gateway, "notify", 1)
+
+    service = serving(timed)
+    service.start(code)
+    assert (service.state, gateway.tries) == ("failed", {"address": 1, "refund": 1, "notify": 1})
+
+
 def test_allowing_one_step_does_not_allow_the_next_one(timed, gateway):
     def code(step):
         try:
