@@ -7,6 +7,7 @@ from contextlib import nullcontext, suppress
 from datetime import timedelta
 
 from outbox_core import EffectNotFoundError, InvalidInputError
+from outbox_core.errors import RunCancelledError
 from tests.tasks.steps.interpreter import signature_of
 from tests.tasks.steps.programs import nodes_of
 
@@ -154,6 +155,8 @@ class KitDriver(Driver):
         self.in_step = False
         self.runs_at_shutdown = None
         ledger.on_step = self.on_step
+        if program["root"].get("retry_steps"):  # Otherwise `step.now()` could not tell a step's end from its start.
+            ledger.pass_time = lambda: kit.advance(timedelta(milliseconds=5))
 
     def on_step(self):
         self.in_step = True
@@ -167,7 +170,7 @@ class KitDriver(Driver):
 
     def work(self):
         while True:
-            with suppress(SystemExit):
+            with suppress(SystemExit, RunCancelledError):
                 return self.kit.outbox.settle_all()
             self.kit.advance(self.outbox.settings.limits.effect_lease)
             self.outbox.tenant(self.tenant).effects.reclaim()
@@ -188,9 +191,14 @@ class KitDriver(Driver):
             self.kit.advance(max(due - self.kit.now, timedelta(milliseconds=200 if is_limited else 1)))
 
     def crash(self):
+        """Unlike SystemExit, RunCancelledError ends the run without an outcome, as a killed process does."""
         if self.in_step:
             self.ledger.write("crash")
-            raise SystemExit
+            raise (
+                RunCancelledError
+                if self.program["root"].get("retry_steps") and self.program["seed"] % 2
+                else SystemExit
+            )
 
     def shutdown(self):
         """The next run is on another worker."""

@@ -21,12 +21,16 @@ LIMIT = Limit("programs", rate_limit=LIMIT_RATE, burst=LIMIT_BURST, concurrency=
 
 
 class Ledger:
-    """`on_step` is called in each step that does not overlap another, once it has had its effect."""
+    """`on_step` is called in each step that does not overlap another, once it has had its effect.
+
+    `pass_time` is called in every step, before its effect.
+    """
 
     def __init__(self, now=time.time):
         self.now = now
         self.entries = []
         self.on_step = lambda: None
+        self.pass_time = lambda: None
 
     def write(self, kind, **fields):
         self.entries.append({"kind": kind, "at": self.now(), **fields})
@@ -66,8 +70,8 @@ class WrappedError(Exception):
     pass
 
 
-def register(app, ledger_of):
-    """`ledger_of` returns the ledger of the program that a node's or call's name belongs to."""
+def register(app, ledger_of, **options):
+    """`ledger_of` returns the ledger of the program that a node's or call's name belongs to. Tasks get `options`."""
 
     def on_failure(_task, error, _task_id, args, *_):
         ledger_of(args[0]["name"]).write("failed", node=args[0]["name"], error=type(error).__name__)
@@ -94,7 +98,7 @@ def register(app, ledger_of):
     def key(call):
         return call["name"].partition("-")[0]
 
-    shared = {"bind": True, "shared": False, "default_retry_delay": 0.2, "max_retries": MAX_RETRIES}
+    shared = {"bind": True, "shared": False, "default_retry_delay": 0.2, "max_retries": MAX_RETRIES, **options}
     retrying = {**shared, "autoretry_for": (Exception,)}
     for name, function in (("node", run), ("async_node", run_async)):
         for prefix, limit in (("", None), ("limited_", LIMIT)):
@@ -135,16 +139,22 @@ class _Run:
         self.node = node
         self.ledger = ledger
         self.identity = {"node": node["name"], "run": uuid4().hex}
+        self.is_0_6 = not hasattr(self.step, "now")
 
     def note(self, kind, **fields):
         self.ledger.write(kind, **self.identity, **fields)
+
+    def note_time(self, after):
+        if self.node.get("retry_steps") and not self.is_0_6:
+            self.note("now", after=after, value=self.step.now().timestamp())
 
     @property
     def is_healed(self):
         return bool(self.ledger.count("healed"))
 
     async def body(self):
-        self.note("run", task_id=self.task.request.id)
+        self.note("run", task_id=self.task.request.id, retries=self.task.request.retries, is_0_6=self.is_0_6)
+        self.note_time(after=None)
         if self.node.get("holds") and not self.ledger.count("held", node=self.node["name"]):
             self.task.hold_limit(self.node["holds"])
             self.note("held", seconds=self.node["holds"])
@@ -152,21 +162,30 @@ class _Run:
             self.note("ignored")
             raise Ignore
         for operation in self.node["operations"]:
-            await self.handled(operation)
+            try:
+                await self.handled(operation)
+            except Exception:
+                self.note("raised", operation=operation["name"])
+                raise
+            self.note_time(after=operation["name"])
         if "replacement" in self.node:
             self.task.replace(signature_of(self.task.app, self.node["replacement"]))
         self.note("finished")
 
     async def handled(self, operation):
         name = operation["name"]
+        self.note("reached", operation=name)
         try:
             value = await getattr(self, "do_" + operation["kind"])(operation)
         except Exception as error:
+            self.note("error", operation=name)
             if operation["handling"] == "wrap":
                 raise WrappedError(name) from error
             if operation["handling"] == "none":
                 raise
-            await _awaited(self.step.run(f"{name} handled", self.work, {"name": f"{name} handled", "fails": 0}))
+            handler = {"name": f"{name} handled", "fails": operation.get("handler_fails", 0)}
+            await _awaited(self.step.run(handler["name"], self.work, handler))
+            self.note("handled", operation=name)
             if operation["handling"] == "undo":
                 raise
             response = getattr(error, "response", None)
@@ -180,11 +199,13 @@ class _Run:
         self.note("began", step=name, key=self.step.idempotency_key)
         fails = not self.is_healed and self.ledger.count("began", step=name) <= step["fails"]
         unstorable = step.get("unstorable") and not self.is_healed
+        self.ledger.pass_time()
         if not fails:
             self.note("done", step=name, unstorable=bool(unstorable))
         if alone:
             self.ledger.on_step()
         if fails:
+            self.note("step failed", step=name)
             raise ServiceError(name)
         return object() if unstorable else name
 

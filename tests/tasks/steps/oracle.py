@@ -10,11 +10,12 @@ from itertools import combinations, pairwise
 from tests.tasks.steps.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES, nodes_of
 
 _UNFINISHED = {"waiting", "scheduled", "running", "retrying", "suspended", "paused"}
+_PRECISION_S = 0.0011  # Times are stored in milliseconds.
 
 
 def violations(program, entries, *, exact):
     """Return the broken rules. With `exact`, one task ran at a time, on a clock that the driver moved."""
-    judge = _Judge(program, entries, exact)
+    judge = (_JudgeOfRetrySteps if program["root"].get("retry_steps") else _Judge)(program, entries, exact)
     checks = [getattr(judge, name) for name in dir(judge) if name.startswith("rule_")]
     return [f"rule {check.__name__.split('_')[1]}: {text}" for check in checks for text in check()]
 
@@ -210,6 +211,118 @@ class _Judge:
             for run in self.limited_runs():
                 if run["index"] > hold["index"] and run["at"] < hold["at"] + hold["seconds"] - 0.002:
                     yield f"{run['node']} began {run['at'] - hold['at']:.2f} s into a hold of {hold['seconds']:.2f} s"
+
+
+class _JudgeOfRetrySteps(_Judge):
+    """Adds the rules for `retry_steps` and `step.now()`. They do not apply to the runs of release 0.6.0."""
+
+    def __init__(self, program, entries, exact):
+        super().__init__(program, entries, exact)
+        self.retrying = {node["name"] for node in self.nodes if node["retries"]}
+        self.has_run_on_0_6 = {run["node"] for run in self.of("run", is_0_6=True)}
+
+    def attempts(self, failure):
+        """Return how often a step has failed up to this entry, since its task was last started or restarted.
+
+        Only a last error renews the retries, so the handler of an unstorable result shares them with that step.
+        """
+        ends = [one["index"] for one in self.of("failed", node=failure["node"]) if one["index"] < failure["index"]]
+        failures = self.of("step failed", step=failure["step"])
+        handled = failure["step"].removesuffix(" handled")
+        if handled != failure["step"] and self.of("done", step=handled, unstorable=True):
+            failures += self.of("step failed", step=handled)
+        return sum(max(ends, default=-1) < one["index"] <= failure["index"] for one in failures)
+
+    def is_shown(self, failure):
+        """Return whether the task's function has seen the error of a failed step."""
+        return any(one["index"] > failure["index"] for one in self.of("error", "raised", run=failure["run"]))
+
+    def rule_retry_the_function_sees_only_the_last_error(self):
+        """A handler's step is judged like any other, so it must have had retries of its own."""
+        for failure in self.of("step failed"):
+            step, attempts = failure["step"], self.attempts(failure)
+            if failure["node"] not in self.retrying:
+                if not self.is_shown(failure) and step in self.operations and self.exact:
+                    yield f"the error of {step} was hidden, although no retry covers it"
+            elif failure["node"] in self.has_run_on_0_6:
+                continue
+            elif self.is_shown(failure) and attempts <= MAX_RETRIES:
+                yield f"the function saw the error of {step} after {attempts} attempts"
+            elif not self.is_shown(failure) and attempts > MAX_RETRIES and self.exact:
+                yield f"the error of {step} was still hidden after {attempts} attempts"
+
+    def rule_retry_a_last_or_handled_error_ends_the_task(self):
+        for raised in self.of("raised") if self.exact else ():
+            operation = raised["operation"]
+            is_final = self.operations[operation]["kind"] == "step" or self.of(
+                "handled", run=raised["run"], operation=operation
+            )
+            following = [one for one in self.of("run", "failed", node=raised["node"]) if one["index"] > raised["index"]]
+            if is_final and following and following[0]["kind"] == "run":
+                yield f"{raised['node']} was retried automatically after the final error of {operation}"
+
+    def rule_retry_timeouts_and_the_errors_of_calls_arrive_at_once(self):
+        for node, runs in self.by("run", "node").items() if self.exact else ():
+            for run, following in pairwise(runs):
+                if following["retries"] > run["retries"] and not self.of("step failed", "raised", run=run["run"]):
+                    yield f"{node} was retried, although no step had failed and the function had not raised"
+
+    def rule_now_is_the_same_in_every_run(self):
+        places = defaultdict(set)
+        for reading in self.of("now"):
+            if reading["after"] or not self.may_have_written_nothing(reading):
+                places[reading["after"] or f"the start of {reading['node']}"].add(reading["value"])
+        for place, values in places.items():
+            if len(values) > 1:
+                yield f"step.now() after {place} was {sorted(values)}"
+
+    def may_have_written_nothing(self, reading):
+        """Return whether this run and all earlier ones may have crashed before their first write."""
+        if not self.exact:
+            return bool(self.of("crash"))
+        runs = [run for run in self.of("run", node=reading["node"]) if run["index"] < reading["index"]]
+        interrupted = {self.last_before(crash, "began")["run"] for crash in self.of("crash")}
+        return all(run["run"] in interrupted and not self.of("saw", run=run["run"]) for run in runs)
+
+    def last_before(self, entry, kind):
+        return [one for one in self.of(kind) if one["index"] < entry["index"]][-1]
+
+    def rule_now_never_decreases(self):
+        for readings in self.by("now", "run").values():
+            for first, second in pairwise(readings):
+                if second["value"] < first["value"]:
+                    yield f"step.now() went back after {second['after']}"
+
+    def rule_now_is_between_the_end_of_the_last_step_and_the_present(self):
+        tolerance = _PRECISION_S if self.exact else 1  # A worker estimates the server's time.
+        for reading in self.of("now"):
+            earliest = self.earliest_end(reading["after"]) if reading["after"] else 0
+            if not earliest - tolerance <= reading["value"] <= reading["at"] + tolerance:
+                yield f"step.now() after {reading['after']} was {reading['value']}, not {earliest} to {reading['at']}"
+
+    def rule_now_begins_at_the_first_run(self):
+        for node, readings in self.by("now", "node").items() if self.exact else ():
+            if abs(readings[0]["value"] - readings[0]["at"]) > _PRECISION_S:
+                yield f"step.now() was {readings[0]['value']} when {node} first started, at {readings[0]['at']}"
+
+    def earliest_end(self, name):
+        """Return a time before which an operation that the task has passed cannot have ended."""
+        operation = self.operations[name]
+        seen = self.of("saw", operation=name)[0]
+        reached_at = self.of("reached", operation=name)[0]["at"]
+        if seen["caught"]:
+            return self.of("done", step=f"{name} handled")[0]["at"]
+        if operation["kind"] == "sleep":
+            return reached_at + max(operation["seconds"], 0)
+        if operation["kind"] == "wait":
+            return self.of("signal", value=seen["value"])[0]["at"] if self.exact else reached_at
+        if operation["kind"] == "call":
+            children = {node["name"] for node in nodes_of(operation["canvas"])}
+            finished = [
+                one["at"] for one in self.of("finished") if one["node"] in children and one["index"] < seen["index"]
+            ]
+            return max(finished) if self.exact else reached_at
+        return max(self.of("done", step=step["name"])[0]["at"] for step in operation.get("steps", [operation]))
 
 
 def _replacements(node):

@@ -23,6 +23,19 @@ def generate(seed):
     return _with_limit(program) if seed % 4 == 3 else program
 
 
+def with_retry_steps(program):
+    """Give each node `retry_steps`, and make it read `step.now()`. More nodes retry, and handlers fail too."""
+    dice = random.Random(f"retry_steps {program['seed']}")  # noqa: S311 - no secret
+    for node in (*nodes_of(program["root"]), *nodes_of(program["after"])):
+        node["retry_steps"] = True
+        node["retries"] |= dice.random() < 0.6
+        for operation in node["operations"]:
+            operation["handler_fails"] = dice.choice((0, 1, MAX_RETRIES)) * node["retries"]
+            if operation["kind"] == "step" and dice.random() < 0.25:
+                operation["fails"] = MAX_RETRIES + dice.randint(1, 2)
+    return program
+
+
 def _with_events(program):
     """Publish events for an ordered and a debounced subscriber. Some roll back, and an operator may pause either."""
     dice = random.Random(f"events {program['seed']}")  # noqa: S311 - no secret

@@ -24,7 +24,7 @@ class ReleaseDriver:
         self.kit = kit
         self.outbox = app.outbox
         self.plan = plan
-        self.task = app.tasks["async_workflow" if plan.is_async else "workflow"]
+        self.task = app.tasks["default_" * plan.retry_steps + "async_" * plan.is_async + "workflow"]
         self.dice = random.Random(f"driver {plan.seed}")  # noqa: S311 - no secret
         self.oracle = Oracle(plan)
         self.ledger = []
@@ -57,7 +57,7 @@ class ReleaseDriver:
     # What the tasks ask
 
     def begin_run(self, call, round_):
-        self._run = Run(call, round_, self.dice.choice(self.live))
+        self._run = Run(call, round_, self.dice.choice(self.live), self.kit.now.timestamp())
         self.write("replayed" if self._is_checking else "run", run=self._run)
         return self._run
 
@@ -139,7 +139,11 @@ class ReleaseDriver:
     def start_call(self):
         name = f"call{len(self.tenants)}"
         self.tenants[name] = self.dice.choice(TENANTS)
-        self.task.apply_async((name, self.dice.randrange(5), 0), task_id=name, tenant=self.tenants[name])
+        signature = self.task.si(name, self.dice.randrange(5), 0)
+        if self.plan.is_0_7 and self.dice.random() < 0.4:
+            signature.link(self.task.app.tasks["follower"].si())
+            self.write("linked", call=name)
+        signature.apply_async(task_id=name, tenant=self.tenants[name])
 
     def act(self, name, call, draw):
         """A draw of 0 does whatever the call needs in order to continue."""

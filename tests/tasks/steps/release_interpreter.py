@@ -25,6 +25,7 @@ class Run:
     call: str
     round: int
     release: int
+    at: float
     events: list = field(default_factory=list)
 
     def note(self, event, **details):
@@ -49,6 +50,9 @@ def register(app, driver_of):
         if fails:
             raise ServiceError
 
+    def follower():
+        pass
+
     def on_success(_task, _result, task_id, *_):
         driver_of().write("succeeded", call=task_id)
 
@@ -57,8 +61,10 @@ def register(app, driver_of):
 
     options = {"autoretry_for": (ServiceError,), "default_retry_delay": 20, "max_retries": None}
     options |= {"bind": True, "shared": False, "on_success": on_success, "on_failure": on_failure}
-    app.task(workflow, name="workflow", **options)
-    app.task(async_workflow, name="async_workflow", **options)
+    for function in (workflow, async_workflow):
+        app.task(function, name=function.__name__, retry_steps=False, **options)
+        app.task(function, name=f"default_{function.__name__}", **options)
+    app.task(follower, name="follower", shared=False)
     app.task(child, name="child", shared=False)
 
 
@@ -83,8 +89,9 @@ class _Interpreter:
     async def run(self):
         plan, record = self.driver.plan, self.record
         await self.block(plan.releases[record.release], ())
-        self.note("end")
-        if record.round + 1 < plan.rounds:
+        is_replaced = record.round + 1 < plan.rounds
+        self.note("end", is_replaced=is_replaced)
+        if is_replaced:
             self.task.replace(self.task.si(record.call, self.amount, record.round + 1))
 
     async def block(self, block, turns):
@@ -131,7 +138,7 @@ class _Interpreter:
         self.numbers[name] += 1
         key = (name, self.numbers[name])
         details = {"key": key, "kind": kind, "in_branch": self.in_gather, "beside": self.branches > 1}
-        self.note("reached", **details)
+        self.note("reached", seconds=operation.get("seconds"), **details)
         try:
             await _awaited(self.wait(operation, key) if kind in WAITS else self.work(operation, turns, details))
         except (ServiceError, StepTimeoutError):
@@ -157,6 +164,7 @@ class _Interpreter:
             self.note("worked", **details)
             self.driver.disturb(self.record, details["key"], may_crash=not details["in_branch"])
             if operation["failure"] and self.driver.fails(self.record, details["key"]):
+                self.note("step_failed")
                 raise ServiceError
             self.note("finished", work=(operation["id"], turns), **details)
 

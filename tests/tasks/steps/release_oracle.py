@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
+from math import inf
 
 from outbox_core.common.check_catalogue import Check
 from tests.tasks.steps.release_interpreter import FatalError
@@ -10,11 +11,15 @@ from tests.tasks.steps.release_plans import CLEANED, NEW, OLD, WAITS
 
 @dataclass
 class Wait:
-    """`named` says, for each release whose check has found the call in this wait, whether it named the call."""
+    """`named` says, for each release whose check has found the call in this wait, whether it named the call.
+
+    `follows` are the finished steps that the run passed on its way to this wait.
+    """
 
     key: tuple
     kind: str
     beside_branches: bool
+    follows: set
     named: dict = field(default_factory=dict)
 
 
@@ -31,7 +36,9 @@ class Call:
     doubtful: set = field(default_factory=set)
     begun: set = field(default_factory=set)
     finished: set = field(default_factory=set)
+    ended: set = field(default_factory=set)
     works: set = field(default_factory=set)
+    sleep_ends: dict = field(default_factory=dict)
     answers: dict = field(default_factory=dict)
     new_paths: set = field(default_factory=set)
     ran_on: set = field(default_factory=set)
@@ -54,6 +61,8 @@ class Oracle:
         self.calls = defaultdict(Call)
         self.violations = []
         self.counts = Counter()
+        self.with_links = set()
+        self.ended_children = set()
         self._children = set()
         self._begun = set()
 
@@ -73,8 +82,12 @@ class Oracle:
         child = (call, round_, key)
         self.require(child in self._begun, call, f"started the child of {key} before its open wait")
         self.require(child not in self._children, call, f"ran the child of {key} twice")
+        self.ended_children.add(child)
         if not fails:
             self._children.add(child)
+
+    def linked(self, call):
+        self.with_links.add(call)
 
     def succeeded(self, call):
         self.require(self.calls[call].wait is None, call, "succeeded before its open wait")
@@ -143,8 +156,9 @@ class _JudgedRun:
         self.reached = set()
         self.passed = set()
         self.answers = {}
-        self.is_held = any(event == "reported" and one["check"] is Check.WORKFLOW_CHANGED for event, one in run.events)
+        self.is_held = self.has_reported(Check.WORKFLOW_CHANGED)
         self.is_leaving = False
+        self.has_departed = False
 
     def require(self, condition, rule):
         self.oracle.require(condition, self.run.call, f"{rule} (release {self.run.release})")
@@ -159,7 +173,7 @@ class _JudgedRun:
         call.is_held = self.is_held
         if not run.has("crashed"):
             call.doubtful -= self.passed
-        if self.expected and not (self.is_held or any(map(run.has, ("crashed", "left", "raised")))):
+        if self.expected and not (self.is_held or self.is_leaving or run.has("crashed") or run.has("raised")):
             self.require(self.may_forget, f"did not return to {self.expected.key}, and was not reported")
             self.counts["answers forgotten"] += 1
         if self.expected is None and not self.doubtful:
@@ -186,9 +200,62 @@ class _JudgedRun:
         self.call.begun.add(key)
         self.advance()
 
+    # The runs that `strict="0.7"` does not hold
+
+    def has_slept(self, key):
+        return self.call.sleep_ends.get(key, inf) <= self.run.at
+
+    def has_ended(self, key):
+        return key in self.call.finished or key in self.call.ended or self.has_slept(key)
+
+    def may_return(self):
+        """A run may return before its wait, unless that abandons a called task or starts a follower early."""
+        child = (self.run.call, self.run.round, self.expected.key)
+        if self.expected.kind == "call" and child not in self.oracle.ended_children:
+            return False
+        return self.has_slept(self.expected.key) or self.run.call not in self.oracle.with_links
+
+    def depart(self, kind):
+        """The run comes to something new before its open wait: a kind of step, "replace" or "return"."""
+        wait, call = self.expected, self.call
+        if wait is None or self.has_departed or self.is_leaving or not self.oracle.plan.is_0_7:
+            return
+        self.has_departed = True
+        if kind == "return":
+            may_continue = must_continue = self.may_return()
+        else:
+            may_continue = self.has_slept(wait.key) and kind != "sleep" and wait.follows <= self.reached
+            must_continue = may_continue and call.begun - {wait.key} <= self.reached
+        self.counts[f"{kind} before {wait.kind}: {'may continue' if may_continue else 'must be held'}"] += 1
+        if self.is_held:
+            self.require(not must_continue, f"was held at a {kind}, although it may omit {wait.key}")
+        elif may_continue and self.has_reported(Check.STEP_NOT_REACHED):
+            self.omit(wait)
+
+    def omit(self, wait):
+        release = self.run.release
+        self.require(self.oracle.may_hold(self.call, release), f"omitted {wait.key}, although its path has not changed")
+        self.require(wait.named.get(release, True), f"omitted {wait.key}, but `tasks check` did not name it")
+        self.expected = self.call.wait = None
+
+    def has_reported(self, check):
+        return ("reported", {"check": check}) in self.run.events
+
     # Events
 
-    def on_reached(self, key, in_branch, **_):
+    def on_end(self, is_replaced):
+        self.depart("replace" if is_replaced else "return")
+
+    def on_step_failed(self):
+        """With `retry_steps`, the failure ends the run as a shutdown does."""
+        self.is_leaving |= self.oracle.plan.retry_steps
+
+    def on_reached(self, key, kind, in_branch, seconds, **_):
+        is_expected_in_branch = in_branch and self.expected and self.expected.beside_branches
+        if self.expected and self.expected.key != key and not self.has_ended(key) and not is_expected_in_branch:
+            self.depart(kind)
+        if kind == "sleep" and key not in self.call.begun:
+            self.call.sleep_ends[key] = self.run.at + seconds
         self.call.has_backed_off_in_branch |= in_branch and key[0].endswith("-pause")
         if self.expected and self.expected.key == key:
             self.expected = None
@@ -210,6 +277,7 @@ class _JudgedRun:
 
     def on_passed(self, key, kind, in_branch, **_):
         call = self.call
+        call.ended.add(key)
         if kind not in WAITS:
             return
         if key not in call.begun:
@@ -237,7 +305,7 @@ class _JudgedRun:
         else:
             self.begin(key, in_branch)
             self.counts["waits"] += 1
-            call.wait = Wait(key, kind, beside)
+            call.wait = Wait(key, kind, beside, call.finished & self.reached)
             call.doubtful.clear()
 
     def on_cancelled(self, key, kind, **_):
@@ -264,6 +332,8 @@ class _JudgedRun:
 
     def on_reported(self, check):
         call, release = self.call, self.run.release
+        if check is Check.STEP_NOT_REACHED and self.oracle.plan.is_0_7 and self.oracle.may_hold(call, release):
+            return
         if check is not Check.WORKFLOW_CHANGED:
             self.require(self.oracle.plan.style == "unpatched" or call.has_changed_paths, f"failed the check {check}")
             return

@@ -6,7 +6,7 @@ keeps its `id` when it is renamed or moved.
 
 import random
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 
 OLD, NEW, CLEANED = range(3)
@@ -18,7 +18,10 @@ _BLOCKS = ("handler", "then", "else", "body", "waiting", "working")
 
 @dataclass(frozen=True)
 class Plan:
-    """`style` is "unchanged", "unpatched" or "patched". A call replaces itself until it has run `rounds` times."""
+    """`style` is "unchanged", "unpatched" or "patched". A call replaces itself until it has run `rounds` times.
+
+    With `is_0_7`, the app has `strict="0.7"`, some calls have a link, and the task may have `retry_steps`.
+    """
 
     seed: int
     style: str
@@ -26,10 +29,28 @@ class Plan:
     deploys: tuple
     is_async: bool
     rounds: int
+    is_0_7: bool = False
+    retry_steps: bool = False
 
 
-def generate(seed):
-    return _Generator(seed).plan()
+def generate(seed, *, is_0_7=False):
+    plan = _Generator(seed).plan()
+    if not is_0_7:
+        return plan
+    plan = replace(plan, is_0_7=True, retry_steps=seed % 3 == 0)
+    return _around_a_wait(plan) if seed % 2 else plan
+
+
+def _around_a_wait(plan):
+    """Return a plan whose new release lacks a wait, and may differ next to it. Few other plans decide about a hold."""
+    generator = _Generator(plan.seed)
+    dice = generator.dice
+    before = generator.step("run", 2)
+    wait = generator.step(dice.choice(("sleep", *WAITS)), 2)
+    after = [generator.step(kind, 2) for kind in dice.choice(([], [], ["run"], ["run"], ["sleep"], ["wait_for"]))]
+    old = [before, wait, *after]
+    new = [generator.changed(before) if dice.random() < 0.3 else before, *after]
+    return replace(plan, style="unpatched", releases=(old, new, new), deploys=dice.choice(((NEW,), (NEW, OLD))))
 
 
 def _blocks_of(block, *, may_wait=True):

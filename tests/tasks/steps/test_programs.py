@@ -2,7 +2,7 @@
 
 import json
 import logging
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 from celery import Celery
@@ -13,7 +13,7 @@ from outbox_core.testing import OutboxTest
 from tests.tasks.steps import interpreter
 from tests.tasks.steps.driver import KitDriver
 from tests.tasks.steps.oracle import violations
-from tests.tasks.steps.programs import generate
+from tests.tasks.steps.programs import generate, with_retry_steps
 from tests.tiers import seeds
 
 pytestmark = pytest.mark.promise("T14", "T16", "T17", "T18")
@@ -22,17 +22,17 @@ PART_SIZE = 5
 FAILED_BEFORE = [663, 2367]  # In both, a hold during a run applies to the next call.
 
 
-@pytest.fixture
-def judged(caplog):
-    """Return a function that runs programs in memory, and returns the broken rules by seed."""
+@contextmanager
+def judging(caplog, *, allow=(), retry_steps=False):
+    """Yield a function that runs programs in memory, and returns the broken rules by seed."""
     app = Celery("programs", broker="memory://", task_cls=DurableTask, set_as_current=False)
     current = {}
-    interpreter.register(app, lambda _name: current["ledger"])
+    interpreter.register(app, lambda _name: current["ledger"], retry_steps=retry_steps)
     caplog.set_level(logging.CRITICAL, logger="celery")
     caplog.set_level(logging.WARNING, logger="outbox")
 
     def run(seed):
-        program = generate(seed)
+        program = with_retry_steps(generate(seed)) if retry_steps else generate(seed)
         caplog.clear()
         with OutboxTest(app=app, bots={}) as kit:
             ledger = current["ledger"] = interpreter.Ledger(lambda: kit.now.timestamp())  # noqa: PLW0108 - the time changes
@@ -44,15 +44,27 @@ def judged(caplog):
             print(json.dumps(program), *entries, sep="\n")  # noqa: T201 - shown with the failure
         return found
 
-    with closing(
-        install(app, Settings(mongo_url="mongodb://127.0.0.1:1", hints=False), allow=["handled-step-retried"])
-    ):
+    with closing(install(app, Settings(mongo_url="mongodb://127.0.0.1:1", hints=False), allow=allow)):
         yield lambda chosen: {seed: found for seed in chosen if (found := run(seed))}
+
+
+@pytest.fixture
+def judged(caplog):
+    with judging(caplog, allow=["handled-step-retried"]) as judge:
+        yield judge
 
 
 @pytest.mark.parametrize("part", seeds(quick=1, long=31, soak=960))
 def test_a_sample_of_programs_keeps_the_rules(judged, part):
     assert judged(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
+
+
+@pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
+@pytest.mark.parametrize("part", seeds(quick=1, long=23, soak=960))
+def test_a_sample_of_programs_with_retry_steps_keeps_the_rules(caplog, part):
+    """Without `strict`, an operator may retry a task that has handled its error, but no automatic retry may."""
+    with judging(caplog, retry_steps=True) as judge:
+        assert judge(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
 
 
 @pytest.mark.long

@@ -21,7 +21,8 @@ PART_SIZE = 6
 
 
 class Model:
-    def __init__(self, app, monkeypatch):
+    def __init__(self, app, monkeypatch, *, is_0_7):
+        self.is_0_7 = is_0_7
         self.app = app
         self.monkeypatch = monkeypatch
         self.driver = None
@@ -30,7 +31,7 @@ class Model:
 
     def violations(self, chosen):
         """Return the broken rules by seed."""
-        return {seed: found for seed in chosen if (found := self._run(generate(seed)))}
+        return {seed: found for seed in chosen if (found := self._run(generate(seed, is_0_7=self.is_0_7)))}
 
     def _run(self, plan):
         with OutboxTest(app=self.app, bots={}) as kit, self.monkeypatch.context() as patch:
@@ -45,14 +46,15 @@ class Model:
 
 
 @pytest.fixture
-def model(caplog, monkeypatch):
+def model(caplog, monkeypatch, strict):
     app = Celery("releases", broker="memory://", task_cls=DurableTask, set_as_current=False)
     caplog.set_level(logging.CRITICAL, logger="celery")
     caplog.set_level(logging.CRITICAL, logger="outbox")
-    with closing(install(app, Settings(mongo_url="mongodb://127.0.0.1:1", hints=False), strict=True)):
-        yield Model(app, monkeypatch)
+    with closing(install(app, Settings(mongo_url="mongodb://127.0.0.1:1", hints=False), strict=strict)):
+        yield Model(app, monkeypatch, is_0_7=strict == "0.7")
 
 
+@pytest.mark.parametrize("strict", [True, "0.7"])
 @pytest.mark.parametrize("part", seeds(quick=1, long=16, soak=500))
 def test_a_sample_of_deploys_keeps_every_call_on_its_path(model, part):
     assert model.violations(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
