@@ -277,10 +277,12 @@ class _JudgeOfRetrySteps(_Judge):
                 yield f"step.now() after {place} was {sorted(values)}"
 
     def may_have_written_nothing(self, reading):
-        """Return whether this run and all earlier ones may have crashed before their first write."""
-        if not self.exact:
-            return bool(self.of("crash"))
-        runs = [run for run in self.of("run", node=reading["node"]) if run["index"] < reading["index"]]
+        """Return whether a run may have crashed before the call's first write."""
+        runs = self.of("run", node=reading["node"])
+        if not self.exact:  # The ledger does not say which run a crash has interrupted.
+            until = next((run["at"] for run in runs if run["index"] > reading["index"]), reading["at"])
+            return any(reading["at"] - 1 < crash["at"] < until for crash in self.of("crash"))
+        runs = [run for run in runs if run["index"] < reading["index"]]
         interrupted = {self.last_before(crash, "began")["run"] for crash in self.of("crash")}
         return all(run["run"] in interrupted and not self.of("saw", run=run["run"]) for run in runs)
 

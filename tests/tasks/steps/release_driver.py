@@ -9,7 +9,7 @@ from outbox_core.errors import RunCancelledError
 from outbox_core.operations.tasks.checking import TaskChecker
 from tests.tasks.steps.release_interpreter import Run
 from tests.tasks.steps.release_oracle import Oracle
-from tests.tasks.steps.release_plans import OLD
+from tests.tasks.steps.release_plans import NEW, OLD
 from tests.tasks.steps.releases import OPERATOR
 
 TENANTS = ("north", "south")
@@ -37,6 +37,8 @@ class ReleaseDriver:
 
     def run(self):
         self.start_call()
+        if self.plan.resumes:
+            self.replace_all_workers()
         self.pass_time(2, 6)
         for release in self.plan.deploys:
             self.check(release)
@@ -49,6 +51,19 @@ class ReleaseDriver:
         self.write("settled", release=release)
         self.settle(accepts=True)
         self.write("ended")
+        self.work()
+
+    def replace_all_workers(self):
+        """Deploy the new release while two calls are in their first wait."""
+        self.start_call()
+        self.work()
+        self.check(NEW)
+        self.live = (NEW,)
+        if self.plan.resumes == "late":
+            self.kit.advance(timedelta(seconds=100))
+        else:
+            for name in self.tenants:
+                self.change(name, "run")
         self.work()
 
     def write(self, kind, **details):

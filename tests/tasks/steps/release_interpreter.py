@@ -128,7 +128,7 @@ class _Interpreter:
                 return
             if failure == "back off":
                 await self.step({"kind": "sleep", "name": f"{operation['name']}-pause", "seconds": 30}, turns)
-            self.note("raised")
+            self.note("raised", key=(operation["name"], self.numbers[operation["name"]]))
             if failure == "fail":
                 raise FatalError from error
             raise

@@ -246,6 +246,10 @@ class _JudgedRun:
     def on_end(self, is_replaced):
         self.depart("replace" if is_replaced else "return")
 
+    def on_raised(self, key):
+        """A step whose failure has ended the run is tried again."""
+        self.call.ended.discard(key)
+
     def on_step_failed(self):
         """With `retry_steps`, the failure ends the run as a shutdown does."""
         self.is_leaving |= self.oracle.plan.retry_steps

@@ -7,13 +7,14 @@ keeps its `id` when it is renamed or moved.
 import random
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from itertools import count
+from itertools import count, product
 
 OLD, NEW, CLEANED = range(3)
 """The releases. The third is the second without its patches."""
 
 WAITS = ("sleep", "wait_for", "call")
 _BLOCKS = ("handler", "then", "else", "body", "waiting", "working")
+_AROUND_A_WAIT = list(product((None, "run", "sleep"), ("early", "late"), WAITS))
 
 
 @dataclass(frozen=True)
@@ -21,6 +22,7 @@ class Plan:
     """`style` is "unchanged", "unpatched" or "patched". A call replaces itself until it has run `rounds` times.
 
     With `is_0_7`, the app has `strict="0.7"`, some calls have a link, and the task may have `retry_steps`.
+    With `resumes`, all workers are replaced at once, and the calls resume "early" or "late", after their waits.
     """
 
     seed: int
@@ -31,6 +33,7 @@ class Plan:
     rounds: int
     is_0_7: bool = False
     retry_steps: bool = False
+    resumes: str = ""
 
 
 def generate(seed, *, is_0_7=False):
@@ -45,12 +48,14 @@ def _around_a_wait(plan):
     """Return a plan whose new release lacks a wait, and may differ next to it. Few other plans decide about a hold."""
     generator = _Generator(plan.seed)
     dice = generator.dice
-    before = generator.step("run", 2)
-    wait = generator.step(dice.choice(("sleep", *WAITS)), 2)
-    after = [generator.step(kind, 2) for kind in dice.choice(([], [], ["run"], ["run"], ["sleep"], ["wait_for"]))]
+    before = generator.step("run", 2) | {"failure": None}
+    following, resumes, kind = _AROUND_A_WAIT[plan.seed // 2 % len(_AROUND_A_WAIT)]
+    wait = generator.step(kind, 2) | {"seconds": 90, "failure": "catch" if kind == "wait_for" else None, "handler": []}
+    after = [generator.step(following, 2)] if following else []
     old = [before, wait, *after]
     new = [generator.changed(before) if dice.random() < 0.3 else before, *after]
-    return replace(plan, style="unpatched", releases=(old, new, new), deploys=dice.choice(((NEW,), (NEW, OLD))))
+    plan = replace(plan, style="unpatched", releases=(old, new, new), deploys=dice.choice(((NEW,), (NEW, OLD))))
+    return replace(plan, resumes=resumes, rounds=dice.choice((1, 1, 1, 2)))
 
 
 def _blocks_of(block, *, may_wait=True):
