@@ -46,7 +46,8 @@ def register(app, driver_of):
         await _Interpreter(self, driver_of(), call, amount, round_).run()
 
     def child(call, round_, key, fails):
-        driver_of().write("child", call=call, round_=round_, key=tuple(key), fails=fails)
+        driver = driver_of()
+        driver.write("child", call=call, round_=round_, key=tuple(key), fails=fails, at=driver.kit.now.timestamp())
         if fails:
             raise ServiceError
 

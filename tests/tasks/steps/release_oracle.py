@@ -62,7 +62,7 @@ class Oracle:
         self.violations = []
         self.counts = Counter()
         self.with_links = set()
-        self.ended_children = set()
+        self.child_ends = {}
         self._children = set()
         self._begun = set()
 
@@ -78,11 +78,11 @@ class Oracle:
         _JudgedRun(self, call, run).judge()
         self._begun |= {(run.call, run.round, key) for key in call.begun}
 
-    def child(self, call, round_, key, fails):
+    def child(self, call, round_, key, fails, at):
         child = (call, round_, key)
         self.require(child in self._begun, call, f"started the child of {key} before its open wait")
         self.require(child not in self._children, call, f"ran the child of {key} twice")
-        self.ended_children.add(child)
+        self.child_ends[child] = at
         if not fails:
             self._children.add(child)
 
@@ -208,10 +208,13 @@ class _JudgedRun:
     def has_ended(self, key):
         return key in self.call.finished or key in self.call.ended or self.has_slept(key)
 
+    @property
+    def child_ended_at(self):
+        return self.oracle.child_ends.get((self.run.call, self.run.round, self.expected.key))
+
     def may_return(self):
         """A run may return before its wait, unless that abandons a called task or starts a follower early."""
-        child = (self.run.call, self.run.round, self.expected.key)
-        if self.expected.kind == "call" and child not in self.oracle.ended_children:
+        if self.expected.kind == "call" and self.child_ended_at is None:
             return False
         return self.has_slept(self.expected.key) or self.run.call not in self.oracle.with_links
 
@@ -222,7 +225,8 @@ class _JudgedRun:
             return
         self.has_departed = True
         if kind == "return":
-            may_continue = must_continue = self.may_return()
+            may_continue = self.may_return()
+            must_continue = may_continue and self.child_ended_at != self.run.at  # Its result may be on its way.
         else:
             may_continue = self.has_slept(wait.key) and kind != "sleep" and wait.follows <= self.reached
             must_continue = may_continue and call.begun - {wait.key} <= self.reached
