@@ -287,6 +287,8 @@ class StoredStepLog(StepLog):
         """
         causes = list(self._causes(ending))
         failed = [step for step in dict.fromkeys([*self._raised, *causes]) if self.is_stored(step)]
+        if isinstance(ending, SystemExit):  # The task is then run again automatically, as after a crash.
+            failed = [step for step in failed if not step.is_last_error]
         if among is not None:
             failed = [step for step in failed if step.key in among]
         for step in failed:
