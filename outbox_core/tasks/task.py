@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -270,7 +271,8 @@ class DurableTask(Task):
                 raise InvalidInputError("retry: the calls of a batch have their own arguments; use call.retry")
             return batch.retry(options)
         retry = partial(super().retry, *args, **options)
-        return retry() if attempt is None else attempt.retry(self.request, retry)
+        cause = error if isinstance(error, BaseException) else sys.exception()
+        return retry() if attempt is None else attempt.retry(self.request, retry, cause)
 
     def replace(self, sig: Any) -> Any:
         """Replace the running task. The replacement is stored with its outcome, and takes over its id."""

@@ -46,7 +46,8 @@ class Branches:
         self._parents: WeakKeyDictionary[Task, Task | None] = WeakKeyDictionary()
         self._in_steps: list[Task | None] = []
         self._body: Task | None = None
-        self._is_ending = False
+        self.is_ending = False
+        """Whether the task's function has returned or raised."""
 
     def begin(self) -> None:
         """Make the current asyncio task the run's body."""
@@ -65,14 +66,14 @@ class Branches:
 
     def interrupt(self) -> None:
         """Cancel the body and its steps, once. A second cancellation would end their clean-up."""
-        if self._body is not None and not self.is_interrupted and not self._is_ending:
+        if self._body is not None and not self.is_interrupted and not self.is_ending:
             self._body.cancel()
         self.is_interrupted = True
 
     @contextmanager
     def step(self) -> Iterator[None]:
         """Mark the block as a step, which may finish even if the body ends meanwhile."""
-        if self._is_ending:
+        if self.is_ending:
             raise asyncio.CancelledError
         task = asyncio.current_task()
         self._in_steps.append(task)
@@ -83,7 +84,7 @@ class Branches:
 
     async def end(self, error: BaseException | None) -> None:
         """Wait for the steps in progress. After a failure, also cancel and await what `gather` has left running."""
-        self._is_ending = True
+        self.is_ending = True
         were_in_steps: list[Task | None] = []
         while (ending := self._abandoned() if error is not None else []) or self._in_steps:
             # On Python 3.11, `wait_for` ignores a cancellation if what it awaits has just ended. So a branch is spared

@@ -434,9 +434,9 @@ class Attempt:
         """See `RunSteps.held_without_steps`."""
         return self._steps.held_without_steps()
 
-    def retry(self, request: Any, call_retry: Callable[[], Any]) -> Any:
+    def retry(self, request: Any, call_retry: Callable[[], Any], cause: BaseException | None) -> Any:
         """See `RunRetry.call_celery`."""
-        return self._retry.call_celery(request, call_retry)
+        return self._retry.call_celery(request, call_retry, cause)
 
     def prepare_retry(self, task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
         """If a call is this task's retry, complete its options. Returns the arguments to store."""

@@ -119,7 +119,7 @@ class Replay(Attempt):
         self.steps().leave_path(place)
         raise Suspension
 
-    def retry(self, _request: Any, _call_retry: Callable[[], Any]) -> Any:
+    def retry(self, _request: Any, _call_retry: Callable[[], Any], _cause: BaseException | None) -> Any:
         """End the replay."""
         self.end_at("a call of retry")
 

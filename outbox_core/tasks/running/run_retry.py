@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -45,14 +44,15 @@ class RunRetry:
         if self._run.call.debounce_key:
             self._arguments = repr((request["args"], request["kwargs"]))
 
-    def call_celery(self, request: Any, call_retry: Callable[[], Any]) -> Any:
+    def call_celery(self, request: Any, call_retry: Callable[[], Any], cause: BaseException | None) -> Any:
         """Call Celery's `retry`, which sees only the retries since the last finished step."""
         raise_refusal(self._run.effect)
-        if self._steps.final_error is not None and self._steps.final_error is sys.exception():
+        if self._steps.final_error is not None and self._steps.final_error is cause:
             raise self._steps.final_error  # This call is from `autoretry_for`.
         progress = self._steps.log or self._run.call.workflow
         if self._steps.log is not None:
             self._steps.log.refuse_retry()
+            self._steps.log.check_retry(cause)
         earlier = self._earlier_retries = min(progress.retries_base, request.retries) if progress else 0
         request.retries -= earlier
         try:

@@ -11,9 +11,10 @@ from decimal import Decimal
 from enum import Enum
 from functools import partial
 from hashlib import sha256
+from inspect import getattr_static
 from itertools import chain, islice
 from pathlib import PurePath
-from types import FunctionType, MethodType
+from types import FunctionType, MemberDescriptorType, MethodType
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -180,16 +181,25 @@ def _content(value: Any, budget: Iterator[int]) -> object:
         return None
     if kind in {float, datetime}:
         return repr(value)
+    if not _is_row(kind) and (key := _primary_key(value)) is not None:
+        return key
     if is_dataclass(kind) or hasattr(kind, "__pydantic_fields__"):
-        names = getattr(kind, "__dataclass_fields__", None) or _attributes(value)
-        parts = [getattr(value, name, None) for name in names]
+        parts = _field_values(value)
     elif kind is dict:
         parts = list(chain.from_iterable(islice(value.items(), MAX_ITEMS)))
     elif kind in {list, tuple} or _is_row(kind):
         parts = list(islice(value, MAX_ITEMS))
     else:
-        return _primary_key(value) or _plain(value, 0)
+        return _plain(value, 0)
     return [_content(part, budget) for part in parts]
+
+
+def _field_values(value: object) -> list[object]:
+    """Read only attributes and slots, because a field of a mapped class may query a database."""
+    kind = type(value)
+    slots = (getattr_static(kind, name, None) for name in getattr(kind, "__dataclass_fields__", ()))
+    names = [slot.__name__ for slot in slots if type(slot) is MemberDescriptorType]
+    return [*_attributes(value).values(), *(getattr(value, name, None) for name in names)]
 
 
 def _attributes(value: object) -> Mapping[str, object]:

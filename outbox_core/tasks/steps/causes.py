@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -31,11 +33,10 @@ def errors_in(error: object, failures: Failures, seen: set[int] | None = None) -
 
 @dataclass(frozen=True, slots=True)
 class _Beginning:
-    """The branch that began a step, the exception that it was handling, and how many steps had failed by then."""
+    """The branch that began a step, and the exception that it was handling."""
 
     branch: Branch
     handled: BaseException | None
-    failures: int
 
 
 class StepsAfterErrors:
@@ -44,10 +45,16 @@ class StepsAfterErrors:
     def __init__(self, failures: Failures) -> None:
         self._failures = failures
         self._begun: dict[StepKey, _Beginning] = {}
+        self._ended_after: dict[StepKey, int] = {}
+        """For each step that has given its result or error to the task, how many steps had begun by then."""
 
     def note_begun(self, key: StepKey, branch: Branch, handled: BaseException | None) -> None:
         """Note that the run has reached a step."""
-        self._begun[key] = _Beginning(branch, handled, len(self._failures))
+        self._begun[key] = _Beginning(branch, handled)
+
+    def note_ended(self, key: StepKey) -> None:
+        """Note that a step has given its result or error to the task."""
+        self._ended_after[key] = len(self._begun)
 
     def begun_after(self, ending: BaseException) -> list[StepKey]:
         """Return the steps that began after one of the errors that an exception stands for.
@@ -56,16 +63,16 @@ class StepsAfterErrors:
         to the error.
         """
         errors = {id(error) for error in errors_in(ending, self._failures)}
-        failed = {at: step.key for at, (error, step) in enumerate(self._failures) if id(error) in errors}
-        first_failure = min(failed, default=len(self._failures))
-        errors |= {id(error) for key in failed.values() for error in self.unstored_errors_before(key)}
-        failed_runners = {self._begun[key].branch.runner for key in failed.values() if key in self._begun}
+        failed = [step.key for error, step in self._failures if id(error) in errors]
+        first_after = min((self._ended_after[key] for key in failed if key in self._ended_after), default=math.inf)
+        errors |= {id(error) for key in failed for error in self.unstored_errors_before(key)}
+        failed_runners = {self._begun[key].branch.runner for key in failed if key in self._begun}
         bystanders = set()
         after: list[StepKey] = []
-        for key, begun in self._begun.items():
+        for position, (key, begun) in enumerate(self._begun.items()):
             runner = begun.branch.runner
             is_handler = any(id(error) in errors for error in errors_in(begun.handled, self._failures))
-            is_later = bool(after) or begun.failures > first_failure
+            is_later = bool(after) or position >= first_after
             if is_handler or (is_later and runner not in bystanders):
                 after.append(key)
             elif not begun.branch.is_body and runner not in failed_runners:
@@ -77,6 +84,17 @@ class StepsAfterErrors:
         handled = list(errors_in(self._begun[key].handled, self._failures)) if key in self._begun else []
         is_stored = any(error is failure for error in handled for failure, _step in self._failures)
         return [] if is_stored else handled
+
+    def is_abandoned(self, key: StepKey) -> bool:
+        """Return whether, since a step began, the task has begun to handle an error that ended another branch."""
+        escaped = (error for error, step in self._failures if self._has_ended_its_branch(step.key))
+        return any(handlers and key not in handlers for handlers in map(self.begun_after, escaped))
+
+    def _has_ended_its_branch(self, key: StepKey) -> bool:
+        runner = self._begun[key].branch.runner if key in self._begun else None
+        return (
+            isinstance(runner, asyncio.Task) and runner.done() and not runner.cancelled() and bool(runner.exception())
+        )
 
     def take_errors(self) -> list[BaseException]:
         """Return and forget the exceptions that were being handled."""

@@ -15,7 +15,7 @@ from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.paths import END, REPLACEMENT, PathChange, place_of_step, split_label
 from outbox_core.engine.workflows.steps import MAX_STEPS, StepKind
-from outbox_core.errors import AccessDeniedError, InvalidInputError, StrictModeError
+from outbox_core.errors import AccessDeniedError, InvalidInputError, RetryLater, StrictModeError
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.steps.argument_changes import ArgumentChanges, MisplacedArguments
 from outbox_core.tasks.steps.log import WAITS, Suspension, is_same_kind
@@ -78,6 +78,7 @@ class CheckedStepLog(RetryingStepLog):
         if stored is None:
             self._check_shortened_loops()
             self._check_handled(name, number)
+            self._check_skipped_handler()
 
     def _leaves_path(self, stored: StoredStep | None, kind: StepKind) -> bool:
         if stored is not None and not is_same_kind(stored.kind, kind):
@@ -217,6 +218,27 @@ class CheckedStepLog(RetryingStepLog):
             detail = f"step {failed.label!r} is retried, although step {harmful[0]!r} has handled its failure"
             self._fail(Check.HANDLED_STEP_RETRIED, detail)
 
+    def check_retry(self, error: BaseException | None) -> None:
+        """Check a retry that the task asks for. `_check_handled` covers the error of a step that it is handling."""
+        if error is None or any(map(self._handler_of, self._causes(error))):
+            return
+        if names := self.done_after(error):
+            self._fail_retry(names, "it is retried")
+
+    def _check_skipped_handler(self) -> None:
+        """After a crash in a handler, an error from outside the steps may not recur, and the handler is skipped."""
+        steps = self._workflow.steps
+        if not self.run.effect.attempts or not steps or not self._numbers.branch(with_others=False).is_body:
+            return
+        last = steps[max(steps)]
+        if last.blocks_retry and last.value and self.path.is_unreached(last) and not self._is_harmless(last.name):
+            self._fail_retry([last.name], "it takes another path after a crash")
+
+    def _fail_retry(self, names: Sequence[str], what: str) -> None:
+        if self._checks.is_0_7:
+            self._earlier_handlers += names
+        self._fail(Check.HANDLED_STEP_RETRIED, f"{what}, although step {names[0]!r} has handled an error", is_new=True)
+
     # Calls and writes outside steps
 
     def check_call(self, what: str, *, has_id: bool) -> None:
@@ -283,6 +305,9 @@ class CheckedStepLog(RetryingStepLog):
             with suppress(Suspension, StrictModeError):
                 self._end_path()
                 self._check_shortened_loops()
+        if isinstance(error, RetryLater) and self.stopped is None:
+            with suppress(StrictModeError):
+                self.check_retry(error)
         if isinstance(error, OverlapError):
             raise error
         if error is not None and self.stopped is None:

@@ -81,6 +81,10 @@ class RunPath:
         positions = set(self._unreached_positions()).difference(self._workflow.unreached)
         return not any(self._workflow.steps[at].has_result for at in positions)
 
+    def is_unreached(self, step: StoredStep) -> bool:
+        """Return whether the run has not reached a stored step."""
+        return step.key in self._unreached
+
     def pass_expected(self) -> None:
         """Continue as though the run had returned to its open wait."""
         self.expected = None

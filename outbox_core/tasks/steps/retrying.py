@@ -6,7 +6,9 @@ Celery decides the delay and sends the retry.
 
 from __future__ import annotations
 
+import asyncio
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from functools import wraps
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -16,11 +18,12 @@ from celery.exceptions import Ignore, Reject, Retry
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.engine.model.outcomes import Postponed
+from outbox_core.engine.run.branches import current_branches
 from outbox_core.errors import RetryLater, StrictModeError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import autoretry_covers, autoretry_limit, wrap_inside_autoretry
-from outbox_core.tasks.steps.causes import StepsAfterErrors
-from outbox_core.tasks.steps.log import WAITS
+from outbox_core.tasks.steps.causes import StepsAfterErrors, errors_in
+from outbox_core.tasks.steps.log import WAITS, Suspension
 from outbox_core.tasks.steps.stored import StoredStepLog
 
 if TYPE_CHECKING:
@@ -65,20 +68,45 @@ class RetryingStepLog(StoredStepLog):
         """Whether `take_hidden_error` will be called, so that an error can be left to `autoretry_for`."""
         self._hidden_error: Exception | None = None
         self._after_errors = StepsAfterErrors(self._failures)
+        self._cancelled: list[tuple[BaseException, StoredStep]] = []
 
     def _begin(self, name: str, number: int, kind: StepKind, arguments: Arguments) -> StoredStep:
+        if self._cancelled:
+            self._note_timeout(sys.exception())
         step = super()._begin(name, number, kind, arguments)
         self._after_errors.note_begun(step.key, self._numbers.branch(with_others=False), sys.exception())
         if step.in_handler and not self.is_stored(step):  # A run that is killed cannot report `done_after`.
             return replace(step, blocks_retry=self.run.runtime.checks.is_strict and not self._is_harmless(name))
         return step
 
+    def _note_ended(self, step: StoredStep) -> None:
+        super()._note_ended(step)
+        with self._lock:
+            self._after_errors.note_ended(step.key)
+
+    def _note_interrupted(self, step: StoredStep) -> None:
+        super()._note_interrupted(step)
+        error = sys.exception()
+        if isinstance(error, asyncio.CancelledError) and step.kind not in WAITS and self.run.runtime.checks.is_0_7:
+            self._cancelled.append((error, step))
+
+    def _note_timeout(self, handled: BaseException | None) -> None:
+        """Fail the steps that a timeout of asyncio has cancelled, so that later runs take the same handler."""
+        errors = list(errors_in(handled, self._failures))
+        timeout = next((error for error in errors if isinstance(error, TimeoutError)), None)
+        if timeout is None or not any(error in errors for error, _step in self._cancelled):
+            return
+        for _error, step in self._cancelled:
+            if not self.is_stored(step):
+                super()._note_failure(step, timeout)
+        self._cancelled.clear()
+
     def _note_failure(self, step: StoredStep, error: Exception) -> StoredStep:
         """Raise Suspension if the step will be tried again. A called task has its own retries."""
         if step.kind in WAITS or step.succeeded or not has_retry_steps(self.task):
             return super()._note_failure(step, error)
-        if any(map(self.done_after, self._after_errors.unstored_errors_before(step.key))):
-            return super()._note_failure(step, error)  # Another run might skip this handler, which has done work.
+        if not self._may_repeat(step):
+            return super()._note_failure(step, error)
         if isinstance(error, RetryLater) and self.now() < self.run.postponable_until(is_renewed=self.has_progressed):
             self._stop(Postponed(error.delay, str(error)))
         if not self.is_inside_autoretry or isinstance(error, _NEVER_RETRIED) or not autoretry_covers(self.task, error):
@@ -86,6 +114,15 @@ class RetryingStepLog(StoredStepLog):
         if self.has_retries_left:
             self._hide(step, error)
         return super()._note_failure(replace(step, is_last_error=True), error)
+
+    def _may_repeat(self, step: StoredStep) -> bool:
+        """A step must not follow the handler that has given it up, and a new run might skip one that has done work."""
+        branches = current_branches.get()
+        has_ended = branches is not None and branches.is_ending and self.stopped is None
+        with self._lock:
+            if has_ended or self._after_errors.is_abandoned(step.key):
+                return False
+            return not any(map(self.done_after, self._after_errors.unstored_errors_before(step.key)))
 
     @property
     def has_retries_left(self) -> bool:
@@ -109,6 +146,10 @@ class RetryingStepLog(StoredStepLog):
         if error is None:
             return None
         self.close()
+        self._caught += self._raised  # The retry is not for these, so it must not repeat their steps.
+        self._raised.clear()
+        with suppress(Suspension):
+            self.record_caught()
         if self.lost is not None:
             return None
         self.stopped = None
@@ -134,4 +175,5 @@ class RetryingStepLog(StoredStepLog):
 
     def take_errors(self) -> list[BaseException]:
         """Also return the exceptions that the task was handling when a step began."""
-        return [*super().take_errors(), *self._after_errors.take_errors()]
+        cancellations = [error for error, _step in self._cancelled]
+        return [*super().take_errors(), *self._after_errors.take_errors(), *cancellations]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from celery.result import ResultBase, result_from_tuple
+from celery.result import AsyncResult, GroupResult, result_from_tuple
 
 from outbox_core.common.limits import Limits
 from outbox_core.errors import InvalidInputError
@@ -28,7 +28,7 @@ def encode_value(app: Any, serializer: str, step: StoredStep, value: object) -> 
         try:
             return encode_message({"args": [value], "kwargs": {}}, serializer, max_bytes, what="its result")
         except InvalidInputError:
-            with suppress(RecursionError):  # A value that contains itself fails again below.
+            with suppress(RecursionError, AttributeError):  # A cycle, or a `ResultSet` in a group, fails again below.
                 value = _without_results(value)
             message = {"args": [value], "kwargs": {_HAS_RESULTS: True}}
             return encode_message(message, serializer, max_bytes, what="its result")
@@ -55,7 +55,7 @@ def decode_value(app: Any, serializer: str, text: str) -> Any:
 
 def _without_results(value: Any) -> Any:
     """Replace each `AsyncResult` or `GroupResult` in a value by its ids."""
-    if isinstance(value, ResultBase):
+    if isinstance(value, AsyncResult | GroupResult):
         return {_RESULT: value.as_tuple()}
     if isinstance(value, dict):
         return {key: _without_results(item) for key, item in value.items()}

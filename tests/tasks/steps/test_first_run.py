@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 from celery import group
 from celery.result import AsyncResult, GroupResult
-from sqlalchemy.orm import DeclarativeBase, Mapped, make_transient_to_detached, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, make_transient_to_detached, mapped_column
 
 from outbox_core import ConfigurationError, OutboxWarning, StepTimeoutError, install
 from tests.tasks.steps.releases import Service
@@ -286,6 +286,21 @@ def test_a_correct_loop_passes(timed, argument):
 
     service = Service(timed, strict="0.7", **RETRIES)
     service.start(code)
+    assert service.state == "succeeded"
+
+
+def test_the_fields_of_a_mapped_dataclass_are_not_loaded(service):
+    class Mapper(MappedAsDataclass, DeclarativeBase):
+        pass
+
+    class Order(Mapper):
+        __tablename__ = "orders"
+        number: Mapped[int] = mapped_column(primary_key=True)
+        note: Mapped[str] = mapped_column(init=False)
+
+    order = Order(1)
+    make_transient_to_detached(order)
+    service.start(lambda step: step.run("charge", lambda: order.number))
     assert service.state == "succeeded"
 
 

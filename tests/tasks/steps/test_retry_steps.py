@@ -256,3 +256,95 @@ def test_a_handler_does_not_see_retry_later_until_the_task_has_waited_for_too_lo
     assert gateway.tries == {"ship": 3}
     kit.run_for("10h")
     assert (service.state, gateway.tries["refund"]) == ("succeeded", 1)
+
+
+def failing_later(gateway, name, failures):
+    async def function():
+        await asyncio.sleep(0.2)
+        return gateway(name, failures)
+
+    return function
+
+
+@pytest.mark.parametrize("has_undo", [True, False])
+def test_a_step_that_the_task_has_given_up_is_not_retried(timed, gateway, has_undo):
+    async def code(step):
+        try:
+            card = step.run("card", gateway, "card", ALWAYS, ValueError)
+            await asyncio.gather(card, step.run("hotel", failing_later(gateway, "hotel", 1)))
+        except ValueError:
+            if has_undo:
+                await step.run("undo", gateway, "undo")
+                await asyncio.sleep(0.4)
+
+    service = serving(timed, is_async=True)
+    service.start(code)
+    assert (service.state, gateway.tries["card"], gateway.tries["hotel"]) == ("succeeded", 1, 1)
+
+
+def test_a_retry_does_not_repeat_a_parallel_step_whose_error_is_not_retried(flows, gateway):
+    async def code(step):
+        card = step.run("card", gateway, "card", ALWAYS, ValueError)
+        hotel = step.run("hotel", failing_later(gateway, "hotel", 2))
+        results = await asyncio.gather(card, hotel, return_exceptions=True)
+        await step.run("report", gateway, repr(results))
+
+    service = serving(flows, is_async=True)
+    service.start(code)
+    assert gateway.tries == {"card": 1, "hotel": 3, "[ValueError('card'), 'hotel']": 1}
+
+
+async def waiting_for(step):
+    await asyncio.wait_for(step, 0.2)
+
+
+async def within_timeout(step):
+    async with asyncio.timeout(0.2):
+        await step
+
+
+@pytest.mark.parametrize("limited", [waiting_for, within_timeout])
+def test_a_step_that_has_timed_out_is_not_repeated_after_its_fallback(flows, gateway, limited):
+    async def primary():
+        gateway("primary")
+        await asyncio.sleep(60)
+
+    async def code(step):
+        try:
+            await limited(step.run("primary", primary))
+        except TimeoutError:
+            await step.run("fallback", gateway, "fallback")
+        await step.wait_for("delivered")
+
+    service = serving(flows, is_async=True)
+    service.start(code)
+    service.signal("delivered")
+    assert (service.state, gateway.tries) == ("succeeded", {"primary": 1, "fallback": 1})
+
+
+@pytest.mark.parametrize("how", ["retry", "later", "autoretry", "crash"])
+def test_the_task_does_not_go_on_by_itself_after_a_step_has_handled_another_error(timed, kit, gateway, how):
+    def code(step):
+        try:
+            gateway("address", 1)
+            step.run("ship", gateway, "ship")
+        except ConnectionError as error:
+            step.run("refund", gateway, "refund")
+            if how == "retry":
+                raise service.task.retry(exc=error) from None
+            raise {"later": RetryLater(1), "autoretry": error, "crash": SystemExit()}[how] from error
+
+    service = serving(timed, retry_steps=False)
+    service.start(code)
+    kit.run_for("10m")
+    assert (service.state, gateway.tries["ship"]) == ("failed", 0)
+    assert "handled-step-retried" in service.error
+    assert service.change("retry").failed
+    service.change("retry", despite=["refund"])
+    assert (service.state, gateway.tries["ship"]) == ("succeeded", 1)
+
+
+def test_a_step_that_returns_a_result_set_is_not_repeated(timed, gateway):
+    service = serving(timed, autoretry_for=(Exception,))
+    service.start(lambda step: step.run("send", lambda: gateway("send") and timed.app.ResultSet([])))
+    assert (service.state, gateway.tries) == ("failed", {"send": 1})
