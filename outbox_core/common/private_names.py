@@ -124,6 +124,7 @@ USES = (
     Uses("pymongo", "_csot"),
     Uses("pymongo._csot", "remaining"),
     Uses("pymongo.client_session:ClientSession", "_starting_transaction", "_implicit _transaction opts"),
+    Uses("pymongo.client_session:ClientSession", "_process_response"),
     Uses("pymongo.client_session:TransactionOptions", in_code="_write_concern"),
     Uses("pymongo.command_cursor:CommandCursor", "_has_next"),
     Uses("pymongo.operations:UpdateOne", "_doc _filter _upsert"),

@@ -64,6 +64,12 @@ class Branches:
         own = set(self._lineage(asyncio.current_task()))
         return any(not task.done() and task not in own for task in list(self._parents))
 
+    def unfinished(self) -> dict[Task, list[Task]]:
+        """Return each unfinished descendant of the current asyncio task, with its lineage below the current one."""
+        current = asyncio.current_task()
+        lineages = {task: list(self._lineage(task)) for task in list(self._parents) if not task.done()}
+        return {task: line[: line.index(current)] for task, line in lineages.items() if current in line[1:]}
+
     def interrupt(self) -> None:
         """Cancel the body and its steps, once. A second cancellation would end their clean-up."""
         if self._body is not None and not self.is_interrupted and not self.is_ending:

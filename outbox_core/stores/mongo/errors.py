@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from bson.errors import BSONError
 from pymongo.errors import (
@@ -38,7 +38,7 @@ from outbox_core.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
 UNAUTHORIZED = 13
 _AUTHENTICATION_FAILED = 18
@@ -54,6 +54,17 @@ _PERMANENT_REJECTIONS = frozenset(
         17420,  # The document to upsert would be too large.
     }
 )
+_INVALID_WRITES = frozenset(
+    {
+        2,  # BadValue
+        9,  # FailedToParse
+        14,  # TypeMismatch
+        28,  # PathNotViable
+        40,  # ConflictingUpdateOperators
+        66,  # ImmutableField
+    }
+)
+_NO_SUCH_TRANSACTION = 251
 _TOO_LARGE_FOR_CACHE = 388
 _WRITE_CONFLICT = 112
 _TRANSACTION_LABEL = "TransientTransactionError"
@@ -80,6 +91,22 @@ class NothingListensError(ServerSelectionTimeoutError):
 def is_contention(error: BaseException) -> bool:
     """Return whether a conflict or transient fault aborted the transaction, so that it can be retried."""
     return isinstance(error, PyMongoError) and error.has_error_label(_TRANSACTION_LABEL)
+
+
+def was_already_aborted(error: BaseException | None) -> bool:
+    """Return whether an error, or its cause, says only that the server had aborted the transaction earlier."""
+    while error is not None and not isinstance(error, OperationFailure):
+        error = error.__cause__
+    return error is not None and error.code == _NO_SUCH_TRANSACTION
+
+
+def refusals_in(reply: Mapping[str, Any]) -> list[str]:
+    """Return the messages of the errors in a server's reply that the same command would cause again."""
+    return [
+        f"{error.get('errmsg', ''):.300}"
+        for error in reply.get("writeErrors", [reply])
+        if (code := error.get("code")) == DUPLICATE_KEY or code in _INVALID_WRITES or is_permanent_rejection(code)
+    ]
 
 
 def is_too_large_for_cache(error: BaseException) -> bool:

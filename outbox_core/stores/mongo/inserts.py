@@ -17,6 +17,7 @@ from outbox_core.stores.mongo.errors import (
     server_error,
     translated,
 )
+from outbox_core.stores.mongo.internals import forget_refusals
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
@@ -55,6 +56,7 @@ def insert_all(
         except BulkWriteError as error:
             if is_contention(error):
                 raise
+            forget_refusals(session)
             return _rejections(error, len(documents), ordered=ordered)
     return []
 

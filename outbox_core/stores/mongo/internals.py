@@ -14,9 +14,13 @@ from pymongo import MongoClient, UpdateMany, UpdateOne, _csot
 from pymongo.errors import AutoReconnect, ServerSelectionTimeoutError
 
 from outbox_core.common.wait_budget import allowed_wait, counted_wait, has_budget, is_spent
+from outbox_core.stores.mongo.errors import refusals_in
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
+
+_COMMITTED = 4
+"""The driver's `_TxnState.COMMITTED`, whose module differs between versions."""
 
 
 def statement_of(write: UpdateOne | UpdateMany) -> dict[str, Any]:
@@ -118,6 +122,37 @@ def options_of(session: object) -> object:
 def is_starting(session: object) -> bool:
     """Return whether a session's transaction has sent no command yet. `in_transaction` does not tell."""
     return bool(getattr(session, "_starting_transaction", False))
+
+
+def is_committed(session: object) -> bool:
+    """Return whether a session's last transaction was told to commit. `in_transaction` is also false after an abort."""
+    return getattr(getattr(session, "_transaction", None), "state", None) == _COMMITTED
+
+
+@contextmanager
+def noting_refusals(session: Any) -> Iterator[list[str]]:
+    """Yield a list that collects the `refusals_in` a session's replies. A listener needs a new client."""
+    refusals: list[str] = []
+    process = getattr(session, "_process_response", None)
+    if process is None:  # The in-memory stand-in.
+        yield refusals
+        return
+
+    def note_and_process(reply: Mapping[str, Any]) -> None:
+        refusals.extend(refusals_in(reply))
+        process(reply)
+
+    session._process_response = note_and_process
+    session.outbox_refusals = refusals
+    try:
+        yield refusals
+    finally:
+        del session._process_response, session.outbox_refusals
+
+
+def forget_refusals(session: object) -> None:
+    """Note that the outbox itself has caught the session's refusals, so that its transaction may be repeated."""
+    getattr(session, "outbox_refusals", []).clear()
 
 
 def note_aborted(session: Any) -> None:

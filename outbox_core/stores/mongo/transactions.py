@@ -31,8 +31,9 @@ from outbox_core.stores.mongo.errors import (
     is_contention,
     is_too_large_for_cache,
     translated,
+    was_already_aborted,
 )
-from outbox_core.stores.mongo.internals import TransactionEnd, is_starting
+from outbox_core.stores.mongo.internals import TransactionEnd, is_committed, is_starting, noting_refusals
 from outbox_core.stores.mongo.sessions import in_thread, transaction_options, unwrapped
 
 if TYPE_CHECKING:
@@ -166,7 +167,7 @@ class MongoTransactions:
 
     @contextmanager
     def _begin_in(self, session: ClientSession) -> Iterator[Transaction]:
-        with _conflicts_as_contention():
+        with _conflicts_as_contention(), _reporting_caught_refusal(session):
             session.start_transaction(
                 read_concern=ReadConcern("snapshot"),
                 # The default is the client's write concern, which the URL can change.
@@ -192,7 +193,12 @@ class MongoTransactions:
                 transaction = AsyncMongoTransaction(self, session, self._limits)
                 try:
                     await transaction.validate()
-                    yield transaction
+                    with _reporting_caught_refusal(session):
+                        yield transaction
+                except InvalidInputError:
+                    if is_committed(session):  # Calls then fail too, but do not say why.
+                        _require_open(session)
+                    raise
                 finally:
                     await transaction.abort_if_open()
 
@@ -217,6 +223,24 @@ def _conflicts_as_contention() -> Iterator[None]:
         if is_contention(error):
             raise as_outbox_error(error) from error
         raise
+
+
+@contextmanager
+def _reporting_caught_refusal(session: object) -> Iterator[None]:
+    """Raise InvalidInputError if the block continues after an error that has aborted the transaction and would recur.
+
+    The server labels the next command's error as transient, so the transaction would be repeated for ever.
+    """
+    with noting_refusals(session) as refusals:
+        try:
+            yield
+        except (*DRIVER_ERRORS, ContentionError) as error:
+            if refusals and was_already_aborted(error):
+                raise InvalidInputError(
+                    "the body has caught an error that aborted its transaction, so nothing is committed; let the error "
+                    f"propagate, or avoid it, for example with an upsert: {refusals[0]}"
+                ) from error
+            raise
 
 
 def transacted(
@@ -285,6 +309,9 @@ def session_of(transaction: Transaction | None) -> ClientSession | None:
     return session
 
 
-def _require_open(session: ClientSession) -> None:
+def _require_open(session: ClientSession | AsyncClientSession) -> None:
     if not session.in_transaction:
-        raise InvalidInputError("the transaction was ended by its own body; only the outbox commits or aborts it")
+        text = "the transaction was ended by its own body; only the outbox commits or aborts it"
+        if is_committed(session):
+            text += ". The body's writes have committed, and running it again would repeat them"
+        raise InvalidInputError(text)

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.engine.run.running import acting_for
 from outbox_core.errors import ContentionError, EventConflictError, InvalidInputError, UnclearCommitError
 from outbox_core.events.transaction import ConflictPauses
-from outbox_core.tasks.steps.unawaited import requiring_awaits
+from outbox_core.tasks.steps.body_tasks import BodyTasks
+from outbox_core.tasks.steps.unawaited import never_awaited, requiring_awaits
 from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import AsyncTransaction, Transaction
     from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.tasks.steps.log import StepLog
+
+_REMEDY = "await each write, call and asyncio task before the body returns"
 
 
 async def transact_async(log: StepLog, step: StoredStep, body: Callable[[Any], object], client: object) -> StoredStep:
@@ -45,11 +48,18 @@ async def _call_body(log: StepLog, step: StoredStep, body: Callable[[Any], objec
     if not callable(body):
         raise InvalidInputError(f"step {step.label!r}: pass the body itself, not the result of a call")
     async with outbox_of(log.task).using(session):
-        with requiring_awaits(step, [session], "await each write and call before the body returns") as returned:
-            value = body(session)
-            if inspect.isawaitable(value):
-                value = await value
-            return returned(value)
+        with requiring_awaits(step, [session], _REMEDY) as returned:
+            tasks = BodyTasks(session, log.task.__module__)
+            try:
+                value = body(session)
+                if inspect.isawaitable(value):
+                    value = await value
+                returned(value)
+            finally:
+                unfinished = await tasks.end()
+            if unfinished:
+                raise never_awaited(step, unfinished[0], _REMEDY)
+            return value
 
 
 async def _commit(log: StepLog, ended: StoredStep, transaction: AsyncTransaction) -> None:

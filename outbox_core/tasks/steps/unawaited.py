@@ -1,6 +1,6 @@
 """Fail a `step.transaction` whose body has not awaited a write. Python would only warn, and the rest would commit.
 
-Such a write is a coroutine that the body has dropped, one that is still kept somewhere, or an unfinished asyncio task.
+Such a write is a coroutine that the body has dropped, or one that is still kept somewhere and refers to the session.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ import inspect
 import sys
 import warnings
 from contextlib import contextmanager
+from contextvars import Context
 from functools import cache
 from itertools import chain, compress, repeat, tee
 from operator import is_
-from types import CellType, CoroutineType
+from types import CoroutineType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.user_code import is_async, require_synchronous
-from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_step
 
@@ -30,6 +30,11 @@ if TYPE_CHECKING:
 
 _WITH_CLIENT = "an `async def` task passes its AsyncMongoClient as client="
 
+_SEARCH_DEPTH = 4
+"""The references from a coroutine to `self.session`: a closure's cell or `*args`, `self`, its dict, and the session."""
+_SHARED = (type, ModuleType, FunctionType, Context, asyncio.Future, asyncio.AbstractEventLoop)
+"""Objects that lead to the variables of other code."""
+
 
 class _Body:
     """One call of a body. `handles` are the objects through which it writes, such as its session."""
@@ -39,7 +44,6 @@ class _Body:
         self._handles = [handle for handle in handles if handle is not None]
         self._references = self._count_references()
         self._collections = _count_collections(since_generation=1)
-        self._tasks = _unfinished_tasks()
 
     def note_returned(self, value: object) -> object:
         """Note the body's result if it is a coroutine, and return it."""
@@ -50,37 +54,33 @@ class _Body:
 
     def note_dropped(self, coroutine: Any) -> bool:
         """Note a coroutine that is being freed, if it is the body's. The garbage collector also frees other code's."""
-        is_own = self._has_handle(coroutine) or not _is_collecting()
+        is_own = refers_to(coroutine, self._handles) or not _is_collecting()
         if is_own:
             self.unawaited.append(coroutine.__qualname__)
         return is_own
-
-    def cancel_tasks(self) -> None:
-        """Note and cancel the asyncio tasks that still use the session. After an abort, their writes would commit."""
-        for task in _unfinished_tasks() - self._tasks:
-            coroutine: Any = task.get_coro()
-            if self._has_handle(coroutine):
-                self.unawaited.append(coroutine.__qualname__)
-                task.cancel()
 
     def note_kept(self) -> None:
         """Note the coroutines that have a handle and have not started. Searches only as much memory as it must."""
         if self._count_references() <= self._references:
             return
         may_be_old = _count_collections(since_generation=1) > self._collections
-        for coroutine in filter(self._has_handle, _coroutines(generations=3 if may_be_old else 2)):
-            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+        for coroutine in _coroutines(generations=3 if may_be_old else 2):
+            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED and refers_to(coroutine, self._handles):
                 self.unawaited.append(coroutine.__qualname__)
 
     def _count_references(self) -> int:
         return sum(map(sys.getrefcount, self._handles))
 
-    def _has_handle(self, coroutine: object) -> bool:
-        """Return whether a handle is among a coroutine's variables, `*args`, `**kwargs` or closure."""
-        variables = gc.get_referents(coroutine)
-        containers = [value for value in variables if type(value) in {tuple, dict, CellType}]
-        values = [*variables, *gc.get_referents(*containers)]
-        return any(value is handle for value in values for handle in self._handles)
+
+def refers_to(coroutine: object, handles: Sequence[object]) -> bool:
+    """Return whether a handle is among a coroutine's variables, or among their items or attributes."""
+    values = [coroutine]
+    for _ in range(_SEARCH_DEPTH):
+        referents = {id(value): value for value in gc.get_referents(*values)}
+        if any(id(handle) in referents for handle in handles):
+            return True
+        values = [value for value in referents.values() if not issubclass(type(value), _SHARED)]
+    return False
 
 
 _bodies: dict[int, _Body] = {}
@@ -101,11 +101,13 @@ def requiring_awaits(step: StoredStep, handles: Sequence[object], remedy: str) -
         body.note_kept()
     finally:
         del _bodies[key]
-        body.cancel_tasks()
     if body.unawaited:
-        raise InvalidInputError(
-            f"step {step.label!r}: {body.unawaited[0]}() was never awaited, so nothing is committed; {remedy}"
-        )
+        raise never_awaited(step, body.unawaited[0], remedy)
+
+
+def never_awaited(step: StoredStep, function: str, remedy: str) -> InvalidInputError:
+    """Return the error for a call that a body has not awaited."""
+    return InvalidInputError(f"step {step.label!r}: {function}() was never awaited, so nothing is committed; {remedy}")
 
 
 def require_synchronous_body(step: StoredStep, body: object) -> None:
@@ -147,10 +149,6 @@ def _coroutines(*, generations: int) -> list[Any]:
     """
     objects, copies = tee(chain.from_iterable(map(gc.get_objects, range(generations))))
     return list(compress(objects, map(is_, map(type, copies), repeat(CoroutineType))))
-
-
-def _unfinished_tasks() -> set[asyncio.Task[Any]]:
-    return asyncio.all_tasks() if in_event_loop() else set()
 
 
 def _count_collections(*, since_generation: int) -> int:

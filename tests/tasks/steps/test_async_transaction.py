@@ -8,10 +8,13 @@ from types import SimpleNamespace
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 from pymongo import AsyncMongoClient, MongoClient
+from pymongo.errors import DuplicateKeyError, PyMongoError
 
 from outbox_core import InvalidInputError, Match
 from outbox_core.dev import EmbeddedMongo
+from outbox_core.engine.run.running import current_transaction
 from outbox_core.errors import UnclearCommitError
+from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.transactions import MongoTransaction
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.steps.stored import StoredStepLog
@@ -305,3 +308,156 @@ def test_the_other_branches_of_a_failed_body_write_nothing_after_the_abort(flows
 
     flows.result(shop.run(flow))
     assert (shop.bodies, shop.committed()) == ([], (0, 0))
+
+
+class Repository:
+    def __init__(self, shop, session):
+        self.session = session
+        self.rows = session.client[shop.rows.database.name].rows
+
+    async def add(self):
+        await self.rows.insert_one({}, session=self.session)
+
+
+@pytest.mark.parametrize("way", ["task", "gather", "call", "nested", "kept"])
+def test_an_unawaited_write_need_not_have_the_session_as_a_variable(flows, shop, way):
+    kept = []
+
+    async def start():
+        kept.append(asyncio.create_task(asyncio.Event().wait()))
+
+    async def body(session):
+        await shop.write(session)
+        if way == "nested":
+            await asyncio.create_task(start())
+        elif way == "call":
+            kept.append(asyncio.create_task(flows.value.adelay("other")))
+        else:
+            leave = {"task": asyncio.create_task, "gather": asyncio.gather, "kept": kept.append}[way]
+            leave(Repository(shop, session).add())
+
+    with pytest.raises(InvalidInputError, match="was never awaited"):
+        flows.result(shop.run(only(body)))
+    assert shop.committed() == (0, 0)
+    if way == "kept":
+        kept.pop().close()
+
+
+def test_the_other_branches_of_a_failed_body_end_before_the_abort(flows, shop):
+    in_transaction = []
+
+    async def linger():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.01)
+            in_transaction.append(shop.bodies[0].in_transaction)
+
+    async def refuse(session):
+        await shop.write(session)
+        raise OSError
+
+    with pytest.raises(OSError):  # noqa: PT011
+        flows.result(shop.run(only(lambda session: asyncio.gather(linger(), refuse(session)))))
+    assert (in_transaction, shop.committed()) == ([True], (0, 0))
+
+
+def test_asyncio_tasks_of_libraries_and_of_other_branches_continue(flows, shop, mongo_server):
+    async def flow(self, client):
+        began, ended = asyncio.Event(), asyncio.Event()
+
+        async def sibling():
+            await began.wait()
+            return await asyncio.create_task(ended.wait())
+
+        async def body(session):
+            began.set()
+            await other.admin.command("ping")  # Starts the client's monitors.
+            asyncio.create_task(asyncio.Event().wait()).cancel()
+            await shop.write(session)
+
+        earlier = asyncio.create_task(sibling())
+        async with AsyncMongoClient(mongo_server.url) as other:
+            await only(body)(self, client)
+        ended.set()
+        return await earlier
+
+    assert (flows.result(shop.run(flow)), shop.committed()) == (True, (1, 1))
+
+
+@on_mongo
+@pytest.mark.parametrize("kind", ["async", "async, writes again", "sync", "transactional"])
+def test_a_body_that_catches_a_duplicate_key_fails_once(flows, shop, kind):
+    shop.rows.insert_one({"_id": 1})
+
+    def body(transaction):
+        shop.bodies.append(transaction)
+        rows = transaction.database.client[shop.rows.database.name].rows
+        with suppress(DuplicateKeyError):
+            rows.insert_one({"_id": 1}, session=transaction.session)
+
+    async def async_body(session):
+        await shop.write(session)
+        repository = Repository(shop, session)
+        with suppress(DuplicateKeyError):
+            await repository.rows.insert_one({"_id": 1}, session=session)
+        if kind != "async":
+            await repository.add()
+
+    if kind == "sync":
+        result = flows._task("bill", lambda self: self.step.transaction("bill", body)).delay()
+    elif kind == "transactional":
+        result = flows._task("bill", lambda _: body(current_transaction.get()), transactional=True).delay()
+    else:
+        result = shop.task(only(async_body)).delay()
+    flows.work()
+    with pytest.raises(InvalidInputError, match=r"caught an error that aborted its transaction.*E11000"):
+        flows.result(result)
+    assert (len(shop.bodies), shop.committed()) == (1, (1, 0))
+
+
+@on_mongo
+def test_a_body_that_catches_a_conflict_is_called_again(flows, shop):
+    shop.rows.insert_one({"_id": 1})
+
+    async def body(session):
+        number = await shop.write(session)
+        if number == 1:
+            shop.rows.update_one({"_id": 1}, {"$inc": {"sold": 1}})
+        with suppress(PyMongoError):
+            await Repository(shop, session).rows.update_one({"_id": 1}, {"$inc": {"sold": 1}}, session=session)
+        return number
+
+    assert (flows.result(shop.run(only(body))), shop.committed()) == (2, (2, 1))
+
+
+@on_mongo
+@pytest.mark.parametrize("kind", ["async", "async, calls a task", "sync"])
+def test_a_body_that_commits_is_told_that_its_writes_have_committed(flows, shop, kind):
+    def body(transaction):
+        transaction.database.client[shop.rows.database.name].rows.insert_one({}, session=transaction.session)
+        transaction.session.commit_transaction()
+
+    async def async_body(session):
+        await Repository(shop, session).add()
+        await session.commit_transaction()
+        if kind != "async":
+            await flows.value.adelay("receipt")
+
+    result = shop.run((lambda self, _: self.step.transaction("bill", body)) if kind == "sync" else only(async_body))
+    with pytest.raises(InvalidInputError, match="writes have committed"):
+        flows.result(result)
+    assert shop.committed() == (1, 0)
+
+
+@on_mongo
+def test_a_duplicate_key_of_the_outbox_itself_calls_the_body_again(flows, shop):
+    shop.rows.insert_one({"_id": 1})
+
+    def body(transaction):
+        shop.bodies.append(transaction)
+        rows = transaction.database.client[shop.rows.database.name].rows
+        insert_all(rows, [{"_id": len(shop.bodies)}], transaction.session)
+
+    flows.result(shop.run(lambda self, _: self.step.transaction("bill", body)))
+    assert (len(shop.bodies), shop.committed()) == (2, (2, 0))
