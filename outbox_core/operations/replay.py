@@ -121,9 +121,9 @@ class PageSettler:
 
     def _unfit_to_replay(self, failed: Sequence[StoredEffect]) -> dict[str, str]:
         """Return, by their ids, why some of these tasks must stay failed."""
-        effects = self._store.effects
         if not failed:
             return {}
+        effects = self._store.effects
         revocations = effects.revocation_times([row.call_key for row in failed]) if self._by_filter else {}
         now = effects.estimated_now()
         unfit = {}

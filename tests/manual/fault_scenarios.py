@@ -226,6 +226,18 @@ def polling(code):
                 assert (result.get(), is_paid.call_count) == (outcome, len(answers))
 
 
+@scenario("docs/how-to/workflow-rules.md", "sync")
+def restarting(code):
+    import_changes = mock.Mock(side_effect=lambda cursor: cursor + 1)
+    run_with_app(code, import_changes=import_changes)
+    for test in rounds():
+        with test:
+            import_changes.reset_mock()
+            shop.sync.delay(0)
+            test.run_for("150m")
+            assert import_changes.mock_calls == [mock.call(0), mock.call(1), mock.call(2)]
+
+
 @scenario("docs/how-to/steps.md", "pay_out")
 def payout(code):
     bank = mock.Mock(**{"transfer.return_value": None, "reconcile.return_value": None})

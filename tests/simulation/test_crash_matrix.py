@@ -37,6 +37,7 @@ NOT_STRUCK = {
     "maintenance.due_tenants": "only the in-process outbox reads it",
     "maintenance.revoked": "only the relay reads it, which needs PostgreSQL",
     "transactions.relay_session": "it sends no command, and only the relay uses it, which needs PostgreSQL",
+    "transactions.begin_async": "it needs an async client; tests on real workers are killed around its commit",
     "limiters.due_tenants": "it follows `survey` with no write between, and only orders the tenants",
     "limiters.with_live_work": "it precedes a claim with no write between, and only orders the tenants",
     "effects.is_uncommitted": "it only decides how long a revocation waits for live workers",

@@ -51,7 +51,7 @@ _OF_TASKS = _EVERYWHERE | _by_name({
     "input_validator": "annotate the parameter with a model, and pass pydantic=True",
     "on_error on_failure_task": "pass link_error to apply_async, or give the task an on_failure method",
     "parents depends_on": "call the tasks in a chain or a chord, or with self.step.call",
-    "delay start_delay": "pass countdown to apply_async",
+    "start_delay": "pass countdown to apply_async",
 })  # fmt: skip
 
 _OF_CALLS = _EVERYWHERE | _by_name({
@@ -76,7 +76,7 @@ def foreign_task_options(cls: Any) -> Iterator[tuple[str, str]]:
         if not is_decorator_option(cls, name):
             continue
         value = getattr_static(cls, name)
-        replaces_method = name in {"retry", "delay"} and isinstance(value, FunctionType)
+        replaces_method = name == "retry" and isinstance(value, FunctionType)
         if value is not None and value is not False and not replaces_method and not is_own_name(cls, name):
             yield name, advice
 

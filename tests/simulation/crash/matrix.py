@@ -66,6 +66,7 @@ READS = frozenset(
         "effects.unread_signals",
         "maintenance.estimated_now",
         "maintenance.revoked_within",
+        "transactions.begin_async",
         "transactions.relay_session",
         "maintenance.tenants_to_unblock",
         "limiters.read",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
@@ -175,6 +176,14 @@ def _in_transaction(store: TenantStore, call: Callable[[Any], object]) -> object
         answer = call(transaction)
         transaction.commit()
     return answer
+
+
+def _begin_async(store: TenantStore, client: object) -> None:
+    async def begin() -> None:
+        async with store.transactions.begin_async(client):
+            pass
+
+    asyncio.run(begin())
 
 
 def _adopt(store: TenantStore, session: object) -> None:
@@ -651,6 +660,10 @@ ATTACKS: dict[str, Attack] = {
     "tenant_data.delete_counters": (lambda acme, _: _in_transaction(acme, acme.tenant_data.delete_counters), None),
     "transactions.begin": (lambda acme, _: _in_transaction(acme, lambda _: acme.cards.standing(["c1"])), frozenset()),
     "transactions.relay_session": (lambda acme, _: bool(acme.transactions.relay_session()), True),
+    "transactions.begin_async": (
+        lambda acme, _: _raises(InvalidInputError, lambda: _begin_async(acme, object())),
+        True,
+    ),
     "transactions.adopt": (lambda acme, _: _raises(InvalidInputError, lambda: _adopt(acme, object())), True),
 }
 
