@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.run.event_loop import in_event_loop
+
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.tasks.steps.numbers import Branch
@@ -39,22 +40,29 @@ class _Beginning:
     handled: BaseException | None
 
 
+@dataclass(frozen=True, slots=True)
+class _Raising:
+    """How many steps had begun when a step raised its error, and the asyncio tasks of that time."""
+
+    begun: int
+    beside: Iterable[object]
+
+
 class StepsAfterErrors:
     """The steps of one run, in the order in which they began."""
 
     def __init__(self, failures: Failures) -> None:
         self._failures = failures
         self._begun: dict[StepKey, _Beginning] = {}
-        self._ended_after: dict[StepKey, int] = {}
-        """For each step that has given its result or error to the task, how many steps had begun by then."""
+        self._raised: dict[StepKey, _Raising] = {}
 
     def note_begun(self, key: StepKey, branch: Branch, handled: BaseException | None) -> None:
         """Note that the run has reached a step."""
         self._begun[key] = _Beginning(branch, handled)
 
-    def note_ended(self, key: StepKey) -> None:
-        """Note that a step has given its result or error to the task."""
-        self._ended_after[key] = len(self._begun)
+    def note_raised(self, key: StepKey) -> None:
+        """Note that a step has given its error to the task."""
+        self._raised[key] = _Raising(len(self._begun), asyncio.all_tasks() if in_event_loop() else ())
 
     def begun_after(self, ending: BaseException) -> list[StepKey]:
         """Return the steps that began after one of the errors that an exception stands for.
@@ -64,18 +72,20 @@ class StepsAfterErrors:
         """
         errors = {id(error) for error in errors_in(ending, self._failures)}
         failed = [step.key for error, step in self._failures if id(error) in errors]
-        first_after = min((self._ended_after[key] for key in failed if key in self._ended_after), default=math.inf)
+        raised = [self._raised[key] for key in failed if key in self._raised]
+        first = min(raised, key=lambda one: one.begun, default=_Raising(len(self._begun), ()))
         errors |= {id(error) for key in failed for error in self.unstored_errors_before(key)}
         failed_runners = {self._begun[key].branch.runner for key in failed if key in self._begun}
-        bystanders = set()
+        bystanders = set(first.beside)
         after: list[StepKey] = []
         for position, (key, begun) in enumerate(self._begun.items()):
             runner = begun.branch.runner
             is_handler = any(id(error) in errors for error in errors_in(begun.handled, self._failures))
-            is_later = bool(after) or position >= first_after
-            if is_handler or (is_later and runner not in bystanders):
+            is_later = bool(after) or position >= first.begun
+            is_involved = begun.branch.is_body or runner in failed_runners or runner not in bystanders
+            if is_handler or (is_later and is_involved):
                 after.append(key)
-            elif not begun.branch.is_body and runner not in failed_runners:
+            else:
                 bystanders.add(runner)
         return after
 
@@ -100,4 +110,5 @@ class StepsAfterErrors:
         """Return and forget the exceptions that were being handled."""
         errors = [begun.handled for begun in self._begun.values() if begun.handled is not None]
         self._begun.clear()
+        self._raised.clear()
         return errors

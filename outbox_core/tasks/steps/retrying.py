@@ -81,8 +81,9 @@ class RetryingStepLog(StoredStepLog):
 
     def _note_ended(self, step: StoredStep) -> None:
         super()._note_ended(step)
-        with self._lock:
-            self._after_errors.note_ended(step.key)
+        if step.error:
+            with self._lock:
+                self._after_errors.note_raised(step.key)
 
     def _note_interrupted(self, step: StoredStep) -> None:
         super()._note_interrupted(step)
