@@ -213,6 +213,12 @@ class Check(Enum):
             "notice, add it to `allow`, as in `handled-step-retried:shop.export/notify`."
         ),
     )
+    UNDO_AFTER_STEP = (
+        "undo-after-step",
+        Stage.CALL,
+        "The undo does not get the step's result, and is missing if the task is stopped during the step.",
+        "Call `add_undo` before the step.",
+    )
     RECEIPT_ARGUMENTS_CHANGED = (
         "receipt-arguments-changed",
         Stage.CALL,

@@ -17,6 +17,7 @@ from outbox_core.engine.run.revocations import applies
 from outbox_core.engine.run.runnable import is_stored_call_expired
 from outbox_core.engine.workflows.ending import calls_after_operator, revoking
 from outbox_core.engine.workflows.reruns import Rerun
+from outbox_core.engine.workflows.undos import Undoing
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Tombstone, Undecodable
@@ -129,7 +130,9 @@ class PageSettler:
         unfit = {}
         for row in failed:
             without_steps = StoredEffect({"_id": row.effect_id, "created_at": row.created_at, "message": row.message})
-            if is_stored_call_expired(without_steps if self._request.from_start else row, now):
+            if row.undone_by:
+                unfit[row.effect_id] = "it was undone, so it cannot run again; cancel it, and call the task again"
+            elif is_stored_call_expired(without_steps if self._request.from_start else row, now):
                 unfit[row.effect_id] = "it has expired, so it would not run; cancel it, and call the task again"
             elif applies(revocations.get(row.call_key), row.created_at):
                 unfit[row.effect_id] = "it was revoked; cancel it, or retry it by its id"
@@ -179,6 +182,7 @@ class PageSettler:
         """Cancel the tasks of the steps that a restart forgets. Retrying them later would repeat their work."""
         effects = self._store.effects
         request = replace(self._request, from_start=False, from_step="", step_positions=())
+        undoing = Undoing(effects, self._runtime.entropy, transaction)
         for caller in callers:
             seen: set[str] = set()
             running: list[str] = []
@@ -188,6 +192,9 @@ class PageSettler:
                 children = [one for one in effects.relatives(sorted(ids), transaction) if one.members]
                 effects.discard(transaction, [one.effect_id for one in children], request)
                 effects.cancel_many(transaction, [one.effect_id for one in children], request)
+                if with_undo := [one.task_id for one in children if one.has_undo]:
+                    for task in effects.relatives(with_undo, transaction):
+                        effects.enqueue(undoing.start_if_due(task, task.queue, ()), transaction)
                 running += [one.task_id for one in children if one.state == State.CLAIMED or one.is_continued]
                 ids = {task_id for one in children for task_id in _called_tasks(one, ())} - seen
             if calls := revoking(self._runtime.entropy, caller.tenant_id, caller.queue, running):
@@ -202,7 +209,15 @@ class PageSettler:
                 if task.state in (State.PENDING, State.BLOCKED):  # An earlier, unclear commit may have replayed it.
                     rerun.reopen(task.members, task.queue)
             rerun.finish()
-        elif calls := [call for task in tasks for call in calls_after_operator(entropy, task, task.queue, DISCARDED)]:
+            return
+        undoing = Undoing(self._store.effects, entropy, transaction)
+        calls = []
+        for task in tasks:
+            if not task.undone_by:  # Otherwise its undo reports its end.
+                calls += undoing.start_if_due(
+                    task, task.queue, calls_after_operator(entropy, task, task.queue, DISCARDED)
+                )
+        if calls:
             self._store.effects.enqueue(calls, transaction)
 
     def _event(self, letter: DeadLetter) -> SettleReport:

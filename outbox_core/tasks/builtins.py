@@ -66,6 +66,7 @@ from outbox_core.engine.workflows.ending import (
     storing_revoked,
 )
 from outbox_core.engine.workflows.steps import DELIVER, Signal
+from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.engine.workflows.unread import report_unread_signals
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import EXACT_ERROR
@@ -146,6 +147,7 @@ def register_builtins(app: Any) -> None:
     app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet, **brief)(_store_result)
     app.task(name=DELIVER, autoretry_for=(TransientError,), **plain, **brief)(_deliver)
     app.task(name=REVOKE_CHILDREN, autoretry_for=(TransientError,), **plain)(_revoke_children)
+    app.task(name=UNDO, autoretry_for=(TransientError,), retry_backoff_max=10, **plain)(_undo)
     app.task(name=END_REPLACED, autoretry_for=(TransientError,), **plain)(_end_replaced)
     app.task(name=STORE_REVOKED, autoretry_for=(Exception,), **plain)(_store_revoked)
     app.task(name=CLOSE_REPLACED, autoretry_for=(TransientError,), **plain)(_close_replaced)
@@ -463,6 +465,13 @@ def _revoke_children(self: _OwnTask, *task_ids: str) -> None:
     """Revoke the tasks that a revoked or cancelled one was waiting for."""
     run = self.attempt.run
     self.app.outbox.revoke(*task_ids, tenant=run.effect.tenant_id)
+
+
+def _undo(self: _OwnTask, task_id: str) -> None:
+    """Call the undos of a task."""
+    from outbox_core.tasks.undo.calling import call_undos  # noqa: PLC0415 - a sender does not need it
+
+    call_undos(self, task_id)
 
 
 def _end_replaced(self: _OwnTask, *task_ids: str) -> None:

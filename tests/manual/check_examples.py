@@ -191,6 +191,17 @@ EXAMPLES = {
 
         outbox.publish("order.placed")
     """),
+    "undo-after-step": example("""
+        @app.task
+        def release(machine): ...
+
+        @app.task(bind=True)
+        def render(self):
+            self.step.run("rent", str, "machine")
+            self.step.add_undo("rent", release.s())
+
+        render.delay()
+    """),
     "receipt-arguments-changed": example(
         """
         @app.task(bind=True)

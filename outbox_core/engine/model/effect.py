@@ -510,6 +510,8 @@ class NewTask:
     """Set if its sender could not compute its task's keys; see `engine/keys/named.py`."""
     key: OrderingKey | None = None
     """Its ordering key."""
+    kept_position: int = 0
+    """The position in that key of the task that it stands in for, or 0 for a new position."""
     unique: Unique | None = None
     """How it is merged with other calls."""
     merged_calls: int = 0

@@ -129,6 +129,8 @@ class Failed:
     """The label of the step that raised the exception."""
     done_after: DoneAfter | None = None
     """None if the run had no steps, or was killed."""
+    is_of_task: bool = False
+    """Whether it is the task's own failure, as opposed to one of the outbox's errors, such as a failed check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,6 +303,13 @@ class Settlement:
     interrupted: bool = False
     batch_limit: int = 0
     keep: timedelta | None = None
+    is_of_task: bool = False
+    """See `Failed.is_of_task`."""
+
+    @property
+    def is_unsuccessful_end(self) -> bool:
+        """Whether the effect ends without success, so that it may have to be undone."""
+        return self.edge.target is states.State.FAILED or self.outcome in UNSUCCESSFUL_OUTCOMES
 
     def transition_values(self) -> TransitionValues:
         """Return the values to write to the effect."""
@@ -377,6 +386,7 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
                 error_at=error_at,
                 error_step=error_step,
                 done_after=outcome.done_after,
+                is_of_task=outcome.is_of_task,
                 traceback=traceback,
                 log=log,
                 result=result,

@@ -29,7 +29,15 @@ from outbox_core.engine.model.outcomes import (
 )
 from outbox_core.engine.model.repeats import REPEAT
 from outbox_core.engine.model.states import UNFINISHED, State
-from outbox_core.engine.model.stored_entries import HistoryEntry, RunTimes, SignalEntry, StepEntry, read_run_times
+from outbox_core.engine.model.stored_entries import (
+    HistoryEntry,
+    RunTimes,
+    SignalEntry,
+    StepEntry,
+    UndoEntry,
+    read_run_times,
+)
+from outbox_core.engine.workflows.chord_writes import Part
 from outbox_core.engine.workflows.chords import stored_members
 from outbox_core.engine.workflows.paths import OpenWait, read_open_wait
 from outbox_core.engine.workflows.places import Place, stored_place
@@ -556,6 +564,48 @@ class StoredEffect:
     def waiting_calls(self) -> list[StepEntry]:
         """The steps that wait for the tasks which they have called."""
         return [step for step in self.steps.values() if step.children and not step.error]
+
+    # Its undos
+
+    @property
+    def undos(self) -> list[UndoEntry]:
+        """The undos that it has added and not dropped, oldest first."""
+        entries = (UndoEntry(entry) for _position, entry in self._by_position("undos"))
+        return [entry for entry in entries if entry.signature]
+
+    @property
+    def has_undo(self) -> bool:
+        """Whether it has undos that have not been started."""
+        return self.document.get("has_undo") is True
+
+    @property
+    def skips_undo(self) -> bool:
+        """Whether an operator has stopped it without its undos."""
+        return self.document.get("without_undo") is True
+
+    @property
+    def undone_by(self) -> str:
+        """The id of the call of `outbox.undo` after which it must not run again, or ""."""
+        return stored_text(self.document, "undone_by")
+
+    @property
+    def undo_reports(self) -> list[Part]:
+        """The reports to its chords, which that call makes when it ends."""
+        return [
+            Part(
+                stored_text(entry, "chord_id"),
+                stored_text(entry, "task_id"),
+                succeeded=False,
+                value=stored_text(entry, "value"),
+                reason=stored_text(entry, "reason"),
+            )
+            for entry in self._listed("undo_reports")
+        ]
+
+    @property
+    def key_position(self) -> int:
+        """Its position in its ordering key, or 0."""
+        return self._number("position")
 
     # Its canvas
 

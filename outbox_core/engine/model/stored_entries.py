@@ -34,6 +34,28 @@ def read_run_times(document: Mapping[str, Any]) -> RunTimes | None:
 
 
 @dataclass(frozen=True, slots=True)
+class UndoEntry:
+    """An undo that a task has added."""
+
+    document: Mapping[str, Any]
+
+    @property
+    def name(self) -> str:
+        """The name of the step whose work it undoes."""
+        return stored_text(self.document, "name")
+
+    @property
+    def signature(self) -> str:
+        """Its encoded signature, or "" if it was dropped."""
+        return stored_text(self.document, "signature")
+
+    @property
+    def on_failure(self) -> bool:
+        """Whether it also runs when the task fails."""
+        return self.document.get("on_failure") is not False
+
+
+@dataclass(frozen=True, slots=True)
 class HistoryEntry:
     """An entry of an effect's history, which records a failure, a suspension or an operator's action."""
 

@@ -1,7 +1,7 @@
 """Write a few outcomes, their follow-on tasks and the steps that they end with one command in a transaction.
 
-This is a fast path. It assumes that no task is revoked or stored already, and that no claim is lost. If an assumption
-is wrong, the transaction is aborted, and `OutcomeWriter` starts again with a command for each write.
+This is a fast path. It assumes that no task is revoked, to be undone or stored already, and that no claim is lost. If
+an assumption is wrong, the transaction is aborted, and `OutcomeWriter` starts again with a command for each write.
 """
 
 from __future__ import annotations

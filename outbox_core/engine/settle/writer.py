@@ -23,13 +23,15 @@ from outbox_core.engine.model.stored_queues import broker_queue, is_separate
 from outbox_core.engine.settle.combined import CombinedCommit, Committed, StartReading
 from outbox_core.engine.settle.refusals import REFUSALS, cause_of, fail_refused
 from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
+from outbox_core.engine.store.protocols import Marked
 from outbox_core.engine.workflows.chords import ChordState, ending_call, with_deferred_checks
 from outbox_core.engine.workflows.ending import (
     follow_ons_of_revoked,
     storing_revoked,
 )
+from outbox_core.engine.workflows.undos import Undoing
 from outbox_core.engine.workflows.unread import log_unread
-from outbox_core.errors import ClaimLostError, InvalidInputError, OutboxError, UnstorableRowError
+from outbox_core.errors import ClaimLostError, InvalidInputError, OutboxError, TransientError, UnstorableRowError
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Count
 
@@ -101,8 +103,8 @@ class OutcomeWriter:
         checks: Mapping[tuple[str, str], NewTask] = {}
         if any(one.follow_ons or self._runtime.needs_transaction(one) for one in uncommitted):
             checks = self._write_in_transaction(uncommitted)
-        elif uncommitted:
-            self._write_plain(uncommitted, had_conflict=had_conflict)
+        elif uncommitted and (with_undo := self._write_plain(uncommitted, had_conflict=had_conflict)):
+            self._write_in_transaction(with_undo)
         for one in finished:
             if one.committed:
                 self._note_settled(one)
@@ -114,15 +116,19 @@ class OutcomeWriter:
                 self._check_chords(self.effects_of(one.job for one in uncommitted), checks)
         self._report_unread(finished)
 
-    def _write_plain(self, finished: Sequence[Finished], *, had_conflict: bool) -> None:
-        """Write outcomes without a transaction, and count each as settled or fenced out."""
+    def _write_plain(self, finished: Sequence[Finished], *, had_conflict: bool) -> list[Finished]:
+        """Write outcomes without a transaction, and count each as settled or fenced out.
+
+        Returns those that were not written, because their tasks have undos.
+        """
         effects = self.effects_of(one.job for one in finished)
-        owned = effects.settle_claims(_claims(finished), had_conflict=had_conflict).owned
+        settled = effects.settle_claims(_claims(finished), had_conflict=had_conflict)
         for one in finished:
-            if one.job.effect.effect_id in owned:
+            if one.job.effect.effect_id in settled.owned:
                 self._note_settled(one)
-            else:
+            elif one.job.effect.effect_id not in settled.with_undo:
                 self._note_fenced_out(one)
+        return [one for one in finished if one.job.effect.effect_id in settled.with_undo]
 
     def _write_in_transaction(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
         """Write the outcomes in one transaction, and return the checks of chords that it has stored.
@@ -135,7 +141,8 @@ class OutcomeWriter:
             if len(finished) > 1:
                 raise
         # The fence refuses this write too, but it shows whether a commit whose response was lost stored the outcome.
-        self._write_plain(finished, had_conflict=False)
+        if self._write_plain(finished, had_conflict=False):
+            raise TransientError("an outcome was not stored")
         return {}
 
     def _commit(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
@@ -268,17 +275,30 @@ def settle_with(
     effects: EffectWriter, runtime: EngineRuntime, transaction: Transaction, finished: Sequence[Finished]
 ) -> list[NewTask]:
     """Write outcomes in a transaction, and return the calls to store with them. Raises ClaimLostError."""
-    revoked = effects.settle_in(transaction, _claims(finished)) if finished else ()
+    marked = effects.settle_in(transaction, _claims(finished)) if finished else Marked()
+    ended = [one for one in finished if one.settlement.is_unsuccessful_end]
+    task_ids = [one.job.effect.task_id for one in ended if one.job.effect.effect_id in marked.with_undo]
+    with_undo = {task.effect_id: task for task in effects.relatives(task_ids, transaction)} if task_ids else {}
+    undoing = Undoing(effects, runtime.entropy, transaction)
     calls: list[NewTask] = []
     for one in finished:
         effect = one.job.effect
-        if effect.effect_id not in revoked or one.settlement.outcome == DropReason.REVOKED:
-            calls += one.follow_ons
-            continue
-        calls += follow_ons_of_revoked(runtime.entropy, effect, one.follow_ons)
-        if one.settlement.replaced_by:
-            tasks = [[effect.task_id, effect.name, ""]]
-            calls.append(storing_revoked(runtime.entropy, effect.tenant_id, broker_queue(effect.queue), tasks))
+        own = _calls_of_revoked(runtime, one) if effect.effect_id in marked.revoked else one.follow_ons
+        if task := with_undo.get(effect.effect_id):
+            own = undoing.start_if_due(task, effect.queue, own, has_failed_itself=one.settlement.is_of_task)
+        calls += own
+    return calls
+
+
+def _calls_of_revoked(runtime: EngineRuntime, finished: Finished) -> Sequence[NewTask]:
+    """Return the calls to store with the outcome of a revoked task, which may have finished its run all the same."""
+    effect = finished.job.effect
+    if finished.settlement.outcome == DropReason.REVOKED:
+        return finished.follow_ons
+    calls = follow_ons_of_revoked(runtime.entropy, effect, finished.follow_ons)
+    if finished.settlement.replaced_by:
+        tasks = [[effect.task_id, effect.name, ""]]
+        calls.append(storing_revoked(runtime.entropy, effect.tenant_id, broker_queue(effect.queue), tasks))
     return calls
 
 

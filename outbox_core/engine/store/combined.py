@@ -65,7 +65,7 @@ class CombinedWrites(OutcomeWrites):
                 document.update(claimed_fields(document, holders[call.task_id], now))
                 claimed.append(decode_effect(document))
         writes: list[Any] = [
-            *self._transitions(claims, _NOT_REVOKED),
+            *self._transitions(claims, _NOT_REVOKED, without_undos=True),
             *(self._resuming(one, holders.get(one.caller.effect.task_id)) for one in resumptions),
             *map(insert_if_missing, documents),
         ]

@@ -33,7 +33,7 @@ from outbox_core.engine.store.revocations import Revocations
 from outbox_core.engine.workflows.chords import without_needless_checks
 from outbox_core.engine.workflows.chords_mongo import Chords
 from outbox_core.engine.workflows.steps_codec import WORKFLOW_FIELDS
-from outbox_core.engine.workflows.steps_mongo import StepWrites
+from outbox_core.engine.workflows.undos_mongo import UndoWrites
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
 from outbox_core.stores.mongo.client import estimated_now, is_stand_in
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
@@ -61,7 +61,7 @@ class MongoEffectStore(
     NamedCalls,
     Pausing,
     StagedCalls,
-    StepWrites,
+    UndoWrites,
     Chords,
 ):
     """An `EffectStore` for one tenant, or an `EffectWriter` for several."""
@@ -113,6 +113,7 @@ class MongoEffectStore(
         session = session_of(transaction)
         effects = collection_in(transaction, self._effects)
         revocations = self.revocations_of(tasks)
+        positions = [task.kept_position or at for task, at in zip(tasks, positions, strict=True)]
         documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
         if marks:
             for document in documents:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateMany, UpdateOne
 from pymongo.errors import BulkWriteError
@@ -24,18 +24,17 @@ from outbox_core.engine.model.outcomes import Settlement
 from outbox_core.engine.model.states import State
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.engine.store.protocols import Settled
+from outbox_core.engine.store.protocols import Marked, Settled
 from outbox_core.engine.store.runs_codec import run_document, run_fields, run_filter
 from outbox_core.engine.store.transitions_codec import claims_filter, edge_filter, edge_update
 from outbox_core.errors import ClaimLostError, TransientError
-from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.errors import DRIVER_ERRORS, as_outbox_error, is_contention, translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all, only_duplicates, write_unless_duplicate
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import Claim, Effect
@@ -46,6 +45,8 @@ if TYPE_CHECKING:
     _Run = tuple[str, Effect, Claim, RunRecord]
 
 _SHARED_RESULT_CHARS = 2_000
+_NO_UNDO = {"has_undo": None}
+_MARKS = ["revoked", "has_undo"]
 
 
 class OutcomeWrites(EffectCollections):
@@ -63,7 +64,7 @@ class OutcomeWrites(EffectCollections):
 
     def _settle(self, claims: Claims, expected: Mapping[str, tuple[str, State]]) -> Settled:
         self._write_runs(claims)
-        writes = self._transitions(claims)
+        writes = self._transitions(claims, without_undos=True)
         try:
             with translated():
                 written = self._effects.bulk_write(writes, ordered=False)
@@ -73,9 +74,12 @@ class OutcomeWrites(EffectCollections):
             return Settled(frozenset(expected), frozenset())
         return self._check_settled(expected, None)
 
-    def _transitions(self, claims: Claims, also: Mapping[str, object] | None = None) -> list[UpdateMany]:
+    def _transitions(
+        self, claims: Claims, also: Mapping[str, object] | None = None, *, without_undos: bool = False
+    ) -> list[UpdateMany]:
         """Return the fenced updates that settle the effects. `also` is a further condition for each update.
 
+        With `without_undos`, a task that has undos does not end without success, because nothing would start them.
         Effects with equal outcomes share one update, even if they belong to different claims.
         """
         claim_ids = {effect_id: claim.claim_id for claim, settlements in claims for effect_id in settlements}
@@ -88,7 +92,11 @@ class OutcomeWrites(EffectCollections):
                 groups[settlement.edge, values][effect_id] = settlement
         return [
             UpdateMany(
-                {**claims_filter(edge, self._tenants, {one: claim_ids[one] for one in group}), **(also or {})},
+                {
+                    **claims_filter(edge, self._tenants, {one: claim_ids[one] for one in group}),
+                    **(also or {}),
+                    **(_NO_UNDO if without_undos and _is_unsuccessful(group) else {}),
+                },
                 edge_update(edge, values, _periods(group), {} if values.result else _results(group)),
                 hint={"_id": 1},
             )
@@ -99,15 +107,16 @@ class OutcomeWrites(EffectCollections):
         """Read which effects were settled and which were lost, after a write that failed or matched too few.
 
         `expected` has each effect's claim id and new state. Raises TransientError if an effect is still claimed under
-        its claim id, because the write must then be repeated.
+        its claim id and has no undos, because the write must then be repeated.
         """
         query = {"_id": {"$in": list(expected)}, "tenant_id": self._tenants}
-        found = self._find(EFFECTS, query, ["state", "claim_id"], hint=BY_ID, batch_size=len(expected) + 1)
+        found = self._find(EFFECTS, query, ["state", "claim_id", "has_undo"], hint=BY_ID, batch_size=len(expected) + 1)
         current = {one["_id"]: one["state"] for one in found if one.get("claim_id") == expected[one["_id"]][0]}
-        if State.CLAIMED.value in current.values():
+        claimed = frozenset(effect_id for effect_id, state in current.items() if state == State.CLAIMED)
+        if not claimed.issubset(_marked(found).with_undo):
             raise error or TransientError("some outcomes were not stored")
         owned = {effect_id for effect_id, state in current.items() if state == expected[effect_id][1].value}
-        return Settled(frozenset(owned), frozenset(expected) - owned)
+        return Settled(frozenset(owned), frozenset(expected) - owned - claimed, with_undo=claimed)
 
     def _runs_of(self, claims: Claims) -> Iterator[_Run]:
         for claim, settlements in claims:
@@ -137,7 +146,7 @@ class OutcomeWrites(EffectCollections):
         with translated():
             self._transition_in(transaction, claim, effect_id, Settlement(edge=states.MARK_CONSUMED))
 
-    def settle_in(self, transaction: Transaction, claims: Claims) -> Collection[str]:
+    def settle_in(self, transaction: Transaction, claims: Claims) -> Marked:
         session = session_of(transaction)
         ids = [effect_id for _, settlements in claims for effect_id in settlements]
         try:
@@ -145,11 +154,11 @@ class OutcomeWrites(EffectCollections):
             # The state changes come last. If one matches no effect, the transaction must not commit.
             if len(ids) == 1:
                 ((claim, settlements),) = claims
-                return ids if self._transition_in(transaction, claim, ids[0], settlements[ids[0]]) else ()
+                return _marked([self._transition_in(transaction, claim, ids[0], settlements[ids[0]])])
             if self._effects.bulk_write(self._transitions(claims), session=session).matched_count < len(ids):
                 raise ClaimLostError("a claim no longer holds one of its effects")
-            revoked = {"_id": {"$in": ids}, "tenant_id": self._tenants, "revoked": True}
-            return ids_of(self._read(revoked, ["_id"], transaction))
+            marked = {"_id": {"$in": ids}, "tenant_id": self._tenants, "$or": [{name: True} for name in _MARKS]}
+            return _marked(self._read(marked, _MARKS, transaction))
         except BulkWriteError as error:
             if is_contention(error) or not only_duplicates(error):
                 raise as_outbox_error(error) from error
@@ -161,18 +170,29 @@ class OutcomeWrites(EffectCollections):
         if runs := [_run_update(*one) for one in self._runs_of(claims)]:
             self._runs.bulk_write(runs, session=session_of(transaction))
 
-    def _transition_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
-        """Apply a transition to one effect, and return whether it was revoked. Raises ClaimLostError."""
+    def _transition_in(
+        self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement
+    ) -> Mapping[str, Any]:
+        """Apply a transition to one effect, and return its id and `_MARKS`. Raises ClaimLostError."""
         found = self._effects.find_one_and_update(
             edge_filter(settlement.edge, self._tenants, [effect_id], claim.claim_id),
             edge_update(settlement.edge, settlement.transition_values(), _periods({effect_id: settlement})),
-            ["revoked"],
+            _MARKS,
             hint=BY_ID,
             session=session_of(transaction),
         )
         if found is None:
             raise ClaimLostError(f"the claim no longer holds {effect_label(effect_id)}")
-        return bool(found.get("revoked"))
+        return found
+
+
+def _marked(effects: Sequence[Mapping[str, Any]]) -> Marked:
+    revoked = [effect["_id"] for effect in effects if effect.get("revoked")]
+    return Marked(revoked, with_undo=[effect["_id"] for effect in effects if effect.get("has_undo") is not None])
+
+
+def _is_unsuccessful(alike: Mapping[str, Settlement]) -> bool:
+    return next(iter(alike.values())).is_unsuccessful_end
 
 
 def _has_short_result(settlement: Settlement) -> bool:

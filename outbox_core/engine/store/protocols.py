@@ -11,7 +11,7 @@ comes from a sender that could not compute the task's ordering and unique keys; 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
 from outbox_core.engine.model.chunks import CHUNK_CHECK
 
@@ -42,10 +42,11 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.work_kind import WorkKind
     from outbox_core.engine.pauses.scopes import Scope, Unrunnable
+    from outbox_core.engine.workflows.chord_writes import Part
     from outbox_core.engine.workflows.chords import Chord, ChordCheck, ChordHead
     from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.resuming import Resumption, SuspendedTask
-    from outbox_core.engine.workflows.steps import Caller, Recipient, Signal, StoredStep
+    from outbox_core.engine.workflows.steps import Caller, Recipient, Signal, StoredStep, Undo
 
 Claims: TypeAlias = "Sequence[tuple[Claim, Mapping[str, Settlement]]]"
 """A list of claims, each paired with the settlements of its effects by effect id."""
@@ -59,6 +60,15 @@ class Settled:
     """The ids of the effects whose outcomes are stored."""
     fenced_out: frozenset[str]
     """The ids of the effects that were not changed, because their claims had been lost."""
+    with_undo: frozenset[str] = frozenset()
+    """The ids of the tasks that were not changed, because they have undos, so that their end needs a transaction."""
+
+
+class Marked(NamedTuple):
+    """Which of the effects that `settle_in` has settled were revoked, and which have undos."""
+
+    revoked: Collection[str] = ()
+    with_undo: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,10 +213,21 @@ class EffectWriter(Protocol):
     def end_checks(self, effect_ids: Collection[str]) -> None:
         """Mark stored calls of the chord check as done, unless claimed, because the caller has made the checks."""
 
-    def settle_in(self, transaction: Transaction, claims: Claims) -> Collection[str]:
-        """Settle effects as `settle_claims` does, but in a transaction. Return the ids of the revoked ones.
+    def settle_in(self, transaction: Transaction, claims: Claims) -> Marked:
+        """Settle effects as `settle_claims` does, but in a transaction, and including the tasks with undos.
 
         Raises ClaimLostError if a claim no longer holds its effect. The caller must then abort the transaction.
+        """
+
+    def relatives(
+        self, task_ids: Sequence[str], transaction: Transaction | None = None, *, with_message: bool = False
+    ) -> Sequence[StoredEffect]:
+        """Return tasks' names, and the stored fields that link them to their chords, calls, replacements and undos."""
+
+    def mark_undone(self, transaction: Transaction, effect_id: str, undo_id: str, parts: Sequence[Part] = ()) -> None:
+        """Keep a task that has ended from running again, and free its ordering key.
+
+        `undo_id` is the call that undoes it, and `parts` are the reports to its chords, which that call will make.
         """
 
     def settle_with_calls(
@@ -309,10 +330,8 @@ class EffectStore(EffectWriter, Protocol):
     def estimated_now(self) -> datetime:
         """Return the server time, up to one round trip early."""
 
-    def relatives(
-        self, task_ids: Sequence[str], transaction: Transaction | None = None, *, with_message: bool = False
-    ) -> Sequence[StoredEffect]:
-        """Return tasks' names, and the stored fields that link them to their chords, calls and replacements."""
+    def record_undos(self, claim: Claim, undos: Mapping[int, Undo], *, has_undo: bool) -> None:
+        """Write undos of the claim's only task by position, and whether it has any now. Raises as `record_step`."""
 
     def rerun(
         self,

@@ -50,6 +50,13 @@ _FIELDS = [
     "continues",
     "erased",
     "merged_calls",
+    "ordering_key",
+    "position",
+    "undos",
+    "has_undo",
+    "without_undo",
+    "undone_by",
+    "undo_reports",
 ]
 _MESSAGE_FIELDS = ["message", "retries", "debounce_key", "history.edge"]
 """A call, and the fields that show whether its arguments may have been replaced."""

@@ -113,6 +113,8 @@ def edge_filter(
     query["state"] = sources[0] if len(sources) == 1 else {"$in": sources}
     if edge.guard in {Guard.DUE, Guard.LEASE_OVER}:
         query |= DUE
+    if edge in (REPLAY, RERUN):
+        query["undone_by"] = None
     if edge.guard is Guard.MALFORMED and not claim_id:
         query |= MALFORMED
     return query
@@ -216,7 +218,7 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
-        fields |= {"in_transaction": "$$REMOVE", "refusals": "$$REMOVE"}
+        fields |= {"in_transaction": "$$REMOVE", "refusals": "$$REMOVE", "without_undo": "$$REMOVE"}
     if edge is REPLAY and values.failed_steps:
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT, "unreached"), "$$REMOVE")
     if values.accept_changes:  # A claim would copy `waits_for`.

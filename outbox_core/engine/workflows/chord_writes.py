@@ -56,6 +56,8 @@ class Part:
     reason: str = ""
     """Why the member failed, if there is no `value`."""
     root_id: str = ""
+    late_value: str = ""
+    """The encoded result of a member that counts as failed, because it was revoked before it finished."""
     caller_id: str = field(default="", compare=False)
     """The task whose `step.call` has only this member, if `value` can be the step's value. It is not stored."""
 

@@ -101,7 +101,8 @@ def _part_values(part: Part) -> dict[str, Any]:
         return {"waiting": _ENDED_WITH_LARGE_RESULT if is_large(part.value) else _ENDED, **values}
     if part.value:
         return {"waiting": _ENDED, "error": part.value}
-    return {"waiting": _ENDED, "reason": part.reason}
+    late = {"value": part.late_value, **chunk_fields(part.late_value)} if part.late_value else {}
+    return {"waiting": _ENDED, "reason": part.reason, **late}
 
 
 def decode_chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | None:
@@ -148,4 +149,5 @@ def _part(chord_id: str, document: Mapping[str, Any]) -> Part:
         value=stored_text(document, "value" if succeeded else "error"),
         reason=stored_text(document, "reason"),
         root_id=stored_text(document, "root_id"),
+        late_value="" if succeeded else stored_text(document, "value"),
     )

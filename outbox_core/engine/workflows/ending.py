@@ -17,7 +17,7 @@ from outbox_core.engine.model.outcomes import RAISED, DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.chord_writes import ChordMember, ChordStarted, MemberAdded, Part
-from outbox_core.engine.workflows.chords import END, failed_parts
+from outbox_core.engine.workflows.chords import END, check_call, failed_parts
 from outbox_core.engine.workflows.steps import plain_message
 
 if TYPE_CHECKING:
@@ -108,18 +108,19 @@ def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence
     """Return the calls to store instead of `follow_ons`, for a task that was revoked but has finished its run.
 
     Nothing may continue the task. Its chord members are reported as failed, and the calls that were to follow it are
-    stored as revoked.
+    stored as revoked. Its result is kept with that report, for the undo of a task that has called it.
     """
-    members = list(effect.call.members if effect.call else ())
+    results = dict.fromkeys(effect.call.members if effect.call else (), "")
     calls = []
     for task in follow_ons:
         if isinstance(task.chord_write, Part) and task.chord_write.succeeded:
-            members.append(ChordMember(task.chord_write.chord_id, task.chord_write.task_id))
+            results[ChordMember(task.chord_write.chord_id, task.chord_write.task_id)] = task.chord_write.value
         elif not isinstance(task.chord_write, MemberAdded):
             is_own = task.chord_write is not None or task.bot_id in _REPORTING
             calls.append(task if is_own else replace(task, revoked=True, unique=None))
-    parts = failed_parts(entropy, effect.tenant_id, effect.queue, dict.fromkeys(members), DropReason.REVOKED.value)
-    return [*calls, *parts]
+    reason = DropReason.REVOKED.value
+    parts = [Part(*member, succeeded=False, reason=reason, late_value=value) for member, value in results.items()]
+    return [*calls, *(check_call(entropy, effect.tenant_id, effect.queue, part) for part in parts)]
 
 
 def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: str, reason: str) -> list[NewTask]:

@@ -30,6 +30,9 @@ MAX_SIGNALS = 1_000
 MAX_SIGNAL_BYTES = 2 * 1024 * 1024
 """With the limits on steps, this keeps a task's signals, steps, call and result within a document of 16 MiB."""
 
+MAX_UNDOS = 1_000
+MAX_UNDO_BYTES = 2 * 1024 * 1024
+
 _MAX_NAME_CHARS = 200
 
 StepKey = tuple[str, int]
@@ -145,6 +148,34 @@ class Signal:
 
 
 @dataclass(frozen=True)
+class Undo:
+    """A signature that is called if the task ends without success; see `undos.py`."""
+
+    name: str
+    """The name of the step whose work it undoes."""
+    use: int = 0
+    """Which undo of its name in a run it is, counting from 1. It is 0 if it was inherited from a replaced task."""
+    step_number: int = 0
+    """The number of that step."""
+    signature: str = ""
+    """The encoded signature, or "" once the undo has been dropped."""
+    on_failure: bool = True
+    result: str = ""
+    """The encoded result of the step, if the task has been replaced."""
+    held_keys: tuple[str, ...] = ()
+    """The ordering keys of the task and of those that wait for it."""
+
+    def dropped(self) -> Undo:
+        """Return the undo as dropped."""
+        return Undo(self.name, self.use)
+
+    def document(self) -> dict[str, object]:
+        """Return its stored form."""
+        fields = {**vars(self), "held_keys": list(self.held_keys)}
+        return {name: value for name, value in fields.items() if value or name == "on_failure"}
+
+
+@dataclass(frozen=True)
 class Workflow:
     """The stored progress of a task that uses steps or signals."""
 
@@ -177,6 +208,10 @@ class Workflow:
     """For each loop that a run has left in a step, a hash of that step's name and arguments, and the step's number."""
     retry_arguments: tuple[str, ...] = ()
     """A hash of each argument of the task that a retry has changed."""
+    undos: dict[int, Undo] = field(default_factory=dict)
+    """The undos, by position."""
+    undone_by: str = ""
+    """The id of the call of `outbox.undo` after which the task must not run again."""
 
     def still_set_aside(self) -> list[StoredStep]:
         """Return the steps that were set aside, and have not been stored again."""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 WORKFLOW_FIELDS = (
     "steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay", "error_step", "patches",
-    "unreached", *RUN_NOTES,
+    "unreached", "undos", "undone_by", *RUN_NOTES,
 )  # fmt: skip
 CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "done_at": None}
 """A filter for the replaced tasks that wait for the last task of a canvas to take over their ids."""
@@ -134,7 +134,7 @@ def delivery_update(
 def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[Signal]]:
     """Return the fields that a replacement inherits with a task's id, and the signals that the task has consumed.
 
-    The fields include the unread signals.
+    The fields include the unread signals and the undos.
     """
     fields: dict[str, Any] = {"replacement": stored_text(replaced, "claim_id")}
     if first_ids := replaced.get("first_replaced_by") or replaced.get("replaced_by"):
@@ -145,6 +145,9 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
         workflow = decode_workflow(replaced)
     except ValueError:
         return fields, []
+    if workflow is not None and (undos := [undo for _at, undo in sorted(workflow.undos.items()) if undo.signature]):
+        fields["undos"] = {str(at): replace(undo, use=0).document() for at, undo in enumerate(undos)}
+        fields["has_undo"] = True
     if workflow is None or not workflow.received:
         return fields, []
     remaining = workflow.unread_signals()

@@ -62,10 +62,13 @@ class StepWrites(EffectCollections):
         *,
         path: PathChange | None = None,
     ) -> None:
-        effect_id = claim.effects[0].effect_id
         retries = claim.effects[0].call.retries if claim.effects[0].call else 0
+        self._write_in_run(claim, step_update(position, step, retries, lease_ends, path), transaction)
+
+    def _write_in_run(self, claim: Claim, update: Mapping[str, Any], transaction: Transaction | None = None) -> None:
+        """Update the claim's only task. Raises ClaimLostError, or after the write RevokedError."""
+        effect_id = claim.effects[0].effect_id
         query = edge_filter(states.RENEW, self._tenant, [effect_id], claim.claim_id)
-        update = step_update(position, step, retries, lease_ends, path)
         if self._update({**query, "revoked": {"$ne": True}}, update, transaction):
             return
         if self._update(query, update, transaction):

@@ -20,6 +20,7 @@ from outbox_core.engine.workflows.ending import (
     revoking,
     storing_revoked,
 )
+from outbox_core.engine.workflows.undos import Undoing
 from outbox_core.engine.workflows.unread import report_unread_signals
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
@@ -196,11 +197,13 @@ class TaskChanger:
             cancelled |= effects.cancel_replaced(transaction, replaced, self._request)
         running = set(effect_ids) - cancelled if self._action is TaskAction.TERMINATE else set()
         terminated = {one for one in running if effects.terminate(transaction, one, self._request)}
+        undoing = Undoing(effects, entropy, transaction)
         stopped = _Stopped(cancelled, terminated, [], [])
         # Read again, because a task may have made a call since it was listed.
         for task in effects.relatives(task_ids, transaction) if task_ids else ():
             if task.effect_id in cancelled:
-                stopped.calls.extend(self._calls_after(task, _consumed_queue(task, workers)))
+                queue = _consumed_queue(task, workers)
+                stopped.calls.extend(undoing.start_if_due(task, queue, self._calls_after(task, queue)))
             elif task.effect_id in terminated:
                 queue = _consumed_queue(task, workers)
                 stopped.calls.extend(revoking(entropy, tenant.tenant_id, queue, task.dependent_tasks))

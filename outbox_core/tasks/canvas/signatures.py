@@ -26,6 +26,9 @@ SOLE_MEMBER = "outbox_sole_member"
 HELD_KEYS = "outbox_held_keys"
 """The option of a chord's body that lists the ordering keys of the tasks that wait for the chord in a step."""
 
+WITHIN_KEYS = "outbox_within_keys"
+"""The option of an undo that lists the ordering keys which are held for it, so that it does not wait for them."""
+
 FOLLOW_ON_OPTIONS = ("link", "link_error", "chain")
 
 _CONTAINERS = {"chain": ("tasks",), "group": ("tasks",), "chord": ("header", "body")}

@@ -449,7 +449,7 @@ class Attempt:
         """Replace the task, unless a `run_once` or its steps refuse that. Raises Ignore."""
         raise_refusal(self.run.effect)
         if self._steps.log is not None:
-            self._steps.log.before_replacing()
+            self._steps.log.before_replacing(replacement)
         return self._follow_ons.replace(replacement, call_replace)
 
     def following(self, headers: Mapping[str, Any] | None = None) -> AbstractContextManager[None]:

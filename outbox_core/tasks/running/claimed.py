@@ -17,13 +17,23 @@ from outbox_core.engine.model.causes import (
 )
 from outbox_core.engine.model.flow import Placement
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
+from outbox_core.engine.model.outcomes import (
+    THIS_WORKER,
+    Dropped,
+    DropReason,
+    Failed,
+    Hung,
+    PassedOver,
+    Paused,
+    Rerouted,
+)
 from outbox_core.engine.model.stored_queues import is_left_queue, is_separate, limited_queue, unlimited_queue
 from outbox_core.engine.run.runnable import drop_reason, is_paused
 from outbox_core.engine.run.running import acting_for, assigned, contended, running
 from outbox_core.engine.workflows.paths import PathChange
 from outbox_core.errors import (
     EventConflictError,
+    InvalidInputError,
     TooLargeForCacheError,
     TransientError,
     UnclearCommitError,
@@ -57,6 +67,8 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
     handler = handler_of(runtime, job)
     if effect.call is not None and effect.call.revoked:
         return Dropped(DropReason.REVOKED) if handler is None else None
+    if effect.call is not None and effect.call.workflow is not None and effect.call.workflow.undone_by:
+        return Failed("it was undone, so it cannot run again", definitive=True, error_class=InvalidInputError.__name__)
     if pauses and is_paused(effect, handler, pauses):
         return Paused()
     if handler is None:

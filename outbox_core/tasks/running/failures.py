@@ -31,8 +31,12 @@ from outbox_core.engine.model.outcomes import (
 )
 from outbox_core.engine.run.running import failure_from_exception
 from outbox_core.errors import (
+    ConfigurationError,
+    InvalidInputError,
+    InvariantError,
     RetryLater,
     RetryLaterExceededError,
+    TransientError,
 )
 from outbox_core.tasks.running.logs import RunLog
 
@@ -48,6 +52,8 @@ if TYPE_CHECKING:
     from outbox_core.tasks.task import DurableTask
 
 
+_OWN_ERRORS = (InvalidInputError, ConfigurationError, TransientError, InvariantError, WorkerLostError)
+"""After these, a task stays retryable and is not undone, because a release or an operator can remove their cause."""
 _REQUEUE_DELAY = timedelta(seconds=1)
 _ARGUMENTS_WAIT = timedelta(minutes=5)
 _INTERRUPTIONS = (SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError)
@@ -89,13 +95,13 @@ class Failures:
         if isinstance(error, Reject) and error.requeue:
             return Postponed(_REQUEUE_DELAY, f"rejected: {error.reason}", self.deadline())
         if isinstance(error, RetryLaterExceededError):
-            return replace(
-                self.failure(error), error=redact_text(str(error), self.hidden), error_class=RetryLater.__name__
-            )
+            text = redact_text(str(error), self.hidden)
+            return replace(self.failure(error), error=text, error_class=RetryLater.__name__, is_of_task=True)
         is_expected = isinstance(error, tuple(maybe_list(self._task.throws) or ())) and not isinstance(
             error, Retry | Reject
         )
-        return replace(self.failure(error), definitive=True, expected=is_expected)
+        is_of_task = not isinstance(error, _OWN_ERRORS)
+        return replace(self.failure(error), definitive=True, expected=is_expected, is_of_task=is_of_task)
 
     def failure(self, error: BaseException, retry: Retry | None = None) -> Failed:
         """Describe an error. An exception that was only passed to `retry` has the place of that call.

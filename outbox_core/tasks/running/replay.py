@@ -84,6 +84,9 @@ class _ReplayedSteps(CheckedStepLog):
         self.leave_path(place)
         raise Suspension
 
+    def _write_undos(self, *_: Any, **_options: Any) -> None:
+        """A new undo would be stored here."""
+
     def _write(self, step: StoredStep, *_: Any) -> None:
         """A caught failure would be stored here."""
 

@@ -17,7 +17,7 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.tasks.canvas.placing import place_of_call
-from outbox_core.tasks.canvas.signatures import chord_members, held_keys, require_mappable, task_of, walk
+from outbox_core.tasks.canvas.signatures import WITHIN_KEYS, chord_members, held_keys, require_mappable, task_of, walk
 from outbox_core.tasks.current import current_canvas
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.headers import INTERNAL_FIELDS, NEW_KEYWORDS, RESERVED_HEADERS, RESULTS_OF
@@ -112,6 +112,7 @@ def _build(
     require_shallow(args, kwargs, given.get("headers"))
     options = routed(task, args, kwargs, given)
     new_keywords = options.pop(NEW_KEYWORDS, None)
+    within_keys = options.pop(WITHIN_KEYS, ())
     _check(task, tenant_id, options)
     task_id = as_id(options["task_id"]) if "task_id" in options else new_task_id(task.app)
     due = _due(options)
@@ -119,6 +120,8 @@ def _build(
     embedded = _embedded_signatures(options)
 
     key = ordering_key(task, args, kwargs, options)
+    if key and key.name in within_keys:
+        key = None
     _refuse_held_key(key, options)
     if new_keywords:
         kwargs = {**kwargs, **new_keywords}

@@ -33,7 +33,7 @@ from outbox_core.tasks.steps.unawaited import call_synchronous_body, require_syn
 from outbox_core.tasks.task import calling_task, is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
     from concurrent.futures import Executor
     from contextlib import AbstractContextManager
 
@@ -153,6 +153,20 @@ class Steps(_Steps):
         with self._entered(name, StepKind.TRANSACTION, self._arguments(body, (), {})) as step:
             return self._transaction(step, body)
 
+    def add_undo(self, name: str, /, signature: Any, *, on_failure: bool = True) -> None:
+        """Have a durable task called if this call is stopped or fails. Add it before the step that it undoes.
+
+        The task gets the result of the next step with this name as its first argument, or None if that has not
+        finished. With `on_failure=False`, a failed call stays retryable, and is undone only if it is cancelled.
+        """
+        self._log.add_undo(name, signature, on_failure=on_failure)
+        self._log.store_undos()
+
+    def drop_undo(self, name: str, /) -> None:
+        """Remove the latest undo with this name."""
+        self._log.drop_undo(name)
+        self._log.store_undos()
+
     def sleep(self, name: str, /, duration: Duration | datetime) -> None:
         """Suspend the task for a duration, or until a time."""
         with self._entered(name, StepKind.SLEEP) as step:
@@ -184,6 +198,16 @@ class AsyncSteps(_Steps):
         """
         work = partial(self._await_transaction, body, client)
         return self._tracked(name, StepKind.TRANSACTION, work, self._arguments(body, (), {}))
+
+    def add_undo(self, name: str, /, signature: Any, *, on_failure: bool = True) -> Awaitable[None]:
+        """Like `Steps.add_undo`. Awaiting it stores the undo at once. Otherwise it is stored before the next step."""
+        self._log.add_undo(name, signature, on_failure=on_failure)
+        return _OptionalWait(partial(self._in_thread, self._log.store_undos))
+
+    def drop_undo(self, name: str, /) -> Awaitable[None]:
+        """Like `Steps.drop_undo`. It is stored as in `add_undo`."""
+        self._log.drop_undo(name)
+        return _OptionalWait(partial(self._in_thread, self._log.store_undos))
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> Awaited:
         """Like `Steps.sleep`."""
@@ -268,6 +292,16 @@ class AsyncSteps(_Steps):
         thread = asyncio.get_running_loop().run_in_executor(executor, copy_context().run, function, *args)
         thread.add_done_callback(self._log.keep_open())
         return await asyncio.shield(thread)
+
+
+class _OptionalWait:
+    """Awaits a function if it is awaited. Unlike a coroutine, it may also be dropped."""
+
+    def __init__(self, function: Callable[[], Awaited]) -> None:
+        self._function = function
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._function().__await__()
 
 
 def _steps_of(task: Any) -> Steps | AsyncSteps:

@@ -41,6 +41,8 @@ def restart_call(
     rows = run.store.effects.relatives(ids, opened.transaction)
     if any(row.is_erased and row.has_failed for row in rows):
         raise InvalidInputError(f"step {step.label!r}: its failed task has been erased; retry with --from-start")
+    if rows and all(row.undone_by for row in rows) and not any(part.succeeded for part in chord.parts.values()):
+        return None
     is_changed = _is_changed(step, chord, digests_of(signature))
     has_expired = any(row.outcome == DropReason.EXPIRED for row in rows)
     if (is_changed or has_expired or not rows) and not _has_finished_work(step, chord, rows):

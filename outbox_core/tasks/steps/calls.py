@@ -24,8 +24,9 @@ from outbox_core.engine.workflows.steps import require_room
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas.collecting import collected
-from outbox_core.tasks.canvas.signatures import HELD_KEYS, SOLE_MEMBER, first_durable, held_keys
+from outbox_core.tasks.canvas.signatures import HELD_KEYS, SOLE_MEMBER, first_durable, held_keys, task_of
 from outbox_core.tasks.current import Canvas, current_canvas
+from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.steps.arguments import MAX_ITEMS, hash_arguments
 from outbox_core.tasks.steps.errors import encode_error
 from outbox_core.tasks.steps.values import encode_call_result
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.workflows.chords import Chord
     from outbox_core.engine.workflows.steps import Caller, StoredStep, Workflow
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
@@ -52,6 +54,32 @@ def require_durable(app: Any, signature: object) -> None:
         raise InvalidInputError(f"step.call takes a signature such as task.s(), not {signature!r:.80}")
     if not is_empty(signature) and first_durable(app, signature) is None:
         raise InvalidInputError(f"step.call needs a durable task, and {signature!r:.80} has none")
+
+
+def require_undo(app: Any, signature: Any, on_failure: object) -> None:
+    """Raise InvalidInputError unless this is the signature of one durable task, which can take a step's result."""
+    if not isinstance(signature, Signature) or signature.subtask_type or first_durable(app, signature) is None:
+        raise InvalidInputError(
+            f"add_undo takes the signature of one durable task, such as task.s(), not {signature!r:.80}"
+        )
+    if not isinstance(on_failure, bool):
+        raise InvalidInputError(f"add_undo: on_failure must be True or False, not {on_failure!r:.80}")
+    task = task_of(app, signature)
+    called = signature.clone((None,))
+    try:
+        if task is not None and task.typing and hasattr(task, "__header__"):
+            task.__header__(*called.args, **called.kwargs)
+    except TypeError as error:
+        raise InvalidInputError(
+            f"add_undo: task {task.name} must take the step's result as its first argument, or use .si(); {error}"
+        ) from None
+
+
+def is_group_call(app: Any, chord: Chord) -> bool:
+    """Return whether a chord is that of a `step.call` of a group."""
+    body = decode_message(chord.body, app, app.conf.task_serializer)["args"][0]
+    _task_id, _call_id, is_group = body["args"]
+    return bool(is_group)
 
 
 def is_empty(signature: Any) -> bool:
@@ -178,7 +206,7 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
     ended = _ended(app, run, body.options["serializer"], waiting, value, used)
 
     ended_the_caller = caller.state == State.FAILED and step.ended_claim == caller.claim_id
-    if ended_the_caller and ended.value and not caller.revoked:
+    if ended_the_caller and ended.value and not caller.revoked and not workflow.undone_by:
         run_in_transaction(run.store, run.runtime, partial(_continue_caller, run, caller, position, ended))
     elif not run.store.effects.end_call(caller, position, ended, idle=has_failed):
         raise _changed(task_id)

@@ -62,6 +62,7 @@ class CheckedStepLog(RetryingStepLog):
             raise self.refusal
         if self._loose_call:
             self._check_loose_call(name, kind)
+        self._check_late_undo(name)
         stored = self._steps.get((name, number))
         place = place_of_step(name, number)
         if stored is None and kind is not StepKind.SLEEP:  # Another sleep may be the open one under a new name.
@@ -149,7 +150,7 @@ class CheckedStepLog(RetryingStepLog):
                 outcome, self._held = self.path.held(wait, "", self.run.now())
                 self._stop(outcome)
 
-    def before_replacing(self) -> None:
+    def before_replacing(self, replacement: Any) -> None:
         """Raise if the task must not be replaced."""
         if self.refusal is not None:
             raise self.refusal
@@ -159,6 +160,8 @@ class CheckedStepLog(RetryingStepLog):
         self.leave_path(REPLACEMENT)
         self._check_shortened_loops()
         self._report_single_uses()
+        self._check_late_undo("")
+        self.pass_on_undos(replacement)
 
     def _report_departure(self, place: str, wait: str) -> None:
         self._report(Check.WORKFLOW_CHANGED, f"reached {place} before its wait {wait!r}")
@@ -239,6 +242,12 @@ class CheckedStepLog(RetryingStepLog):
             self._earlier_handlers += names
         self._fail(Check.HANDLED_STEP_RETRIED, f"{what}, although step {names[0]!r} has handled an error", is_new=True)
 
+    def _check_late_undo(self, next_step: str) -> None:
+        """An undo that follows a step of its name must be for the very next step."""
+        name, self._late_undo = self._late_undo, ""
+        if name and name != next_step:
+            self._fail(Check.UNDO_AFTER_STEP, f"add_undo({name!r}) follows its step")
+
     # Calls and writes outside steps
 
     def check_call(self, what: str, *, has_id: bool) -> None:
@@ -304,7 +313,11 @@ class CheckedStepLog(RetryingStepLog):
         if has_returned:
             with suppress(Suspension, StrictModeError):
                 self._end_path()
+                self._check_late_undo("")
                 self._check_shortened_loops()
+        if not has_returned or self.stopped is not None or self.refusal is not None:
+            with suppress(Suspension):
+                self.store_undos()
         if isinstance(error, RetryLater) and self.stopped is None:
             with suppress(StrictModeError):
                 self.check_retry(error)

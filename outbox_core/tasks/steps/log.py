@@ -18,6 +18,7 @@ from outbox_core.tasks.current import current_step
 from outbox_core.tasks.display import hidden_in_step
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments
+from outbox_core.tasks.steps.calls import require_undo
 from outbox_core.tasks.steps.errors import decode_error, encode_error
 from outbox_core.tasks.steps.numbers import OverlapError, StepNumbers
 from outbox_core.tasks.steps.values import decode_value, encode_value
@@ -100,6 +101,20 @@ class StepLog:
         require_name(name, "a patch's name")
         self._require_outside_steps(f"patched({name!r})")
         return True
+
+    def add_undo(self, name: str, signature: Any, *, on_failure: bool) -> None:
+        """Check an undo. An eager call is never undone."""
+        require_name(name, "an undo's name")
+        self._require_outside_steps(f"add_undo({name!r})")
+        require_undo(self.task.app, signature, on_failure)
+
+    def drop_undo(self, name: str) -> None:
+        """Check the dropping of an undo."""
+        require_name(name, "an undo's name")
+        self._require_outside_steps(f"drop_undo({name!r})")
+
+    def store_undos(self) -> None:
+        """Write the undos that were added or dropped."""
 
     def _require_outside_steps(self, what: str) -> None:
         outer = current_step.get()
@@ -192,7 +207,8 @@ class StepLog:
 
     def with_value(self, step: StoredStep, value: object) -> StoredStep:
         """Return the step as ended with a value. Raises InvalidInputError if that cannot be stored."""
-        ended = replace(step, value=encode_value(self.task.app, self.task.serializer, step, value), at=self.now())
+        encoded = encode_value(self.task.app, self.task.serializer, f"step {step.label!r}", value)
+        ended = replace(step, value=encoded, at=self.now())
         require_room(ended, self._size)
         return ended
 
@@ -214,6 +230,10 @@ class StepLog:
         if not step.caught:
             self._raised.append(step)
         raise error
+
+    def is_of_called_task(self, error: BaseException) -> bool:
+        """Return whether a `step.call` has raised an error after it had stored its tasks."""
+        return any(failure is error and step.chord_id for failure, step in self._failures)
 
     def take_errors(self) -> list[BaseException]:
         """Return and forget the exceptions that the steps have raised. Call it when the run has ended."""

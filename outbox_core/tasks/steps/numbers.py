@@ -52,6 +52,10 @@ class StepNumbers:
         branches = current_branches.get() if task and (with_others or is_body) else None
         return Branch(runner, is_body, branches is not None and branches.has_others())
 
+    def count(self, name: str) -> int:
+        """Return how often a name has been used."""
+        return self._uses[name].number if name in self._uses else 0
+
     def take(self, name: str) -> int:
         """Return the number of this use. Raises OverlapError."""
         task = asyncio.current_task() if in_event_loop() else None

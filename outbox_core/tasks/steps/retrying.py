@@ -19,12 +19,13 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.engine.model.outcomes import Postponed
 from outbox_core.engine.run.branches import current_branches
+from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.errors import RetryLater, StrictModeError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import autoretry_covers, autoretry_limit, wrap_inside_autoretry
 from outbox_core.tasks.steps.causes import StepsAfterErrors, errors_in
 from outbox_core.tasks.steps.log import WAITS, Suspension
-from outbox_core.tasks.steps.stored import StoredStepLog
+from outbox_core.tasks.steps.undoing import UndoingStepLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -59,7 +60,7 @@ def prepare_step_retries(task: Any) -> None:
         wrap_inside_autoretry(task, wrap)
 
 
-class RetryingStepLog(StoredStepLog):
+class RetryingStepLog(UndoingStepLog):
     """Keeps the errors that will be retried from the task, and knows which errors must not be retried."""
 
     def __init__(self, task: Any, run: ClaimedTask, is_leaving: Callable[[], bool], transaction: object) -> None:
@@ -171,6 +172,8 @@ class RetryingStepLog(StoredStepLog):
 
     def _is_harmless(self, name: str) -> bool:
         """Return whether the app allows a retry although this step has followed the error."""
+        if self.task.name == UNDO:  # It goes on past a failure by design.
+            return True
         subjects = (self.task.name, f"{self.task.name}/{name}")
         return any(self.run.runtime.checks.allows(Check.HANDLED_STEP_RETRIED, subject) for subject in subjects)
 

@@ -20,8 +20,8 @@ _RESULT = "__celery_result__"
 _HAS_RESULTS = "has_results"
 
 
-def encode_value(app: Any, serializer: str, step: StoredStep, value: object) -> str:
-    """Encode a step's value as the task's arguments are. Raises InvalidInputError."""
+def encode_value(app: Any, serializer: str, what: str, value: object) -> str:
+    """Encode the value of `what`, such as a step, as the task's arguments are. Raises InvalidInputError."""
     max_bytes = (app.outbox.runtime.limits if hasattr(app, "outbox") else Limits()).max_event_bytes
     try:
         require_shallow([value])
@@ -33,7 +33,7 @@ def encode_value(app: Any, serializer: str, step: StoredStep, value: object) -> 
             message = {"args": [value], "kwargs": {_HAS_RESULTS: True}}
             return encode_message(message, serializer, max_bytes, what="its result")
     except InvalidInputError as error:
-        raise InvalidInputError(f"step {step.label!r}: {error}") from None
+        raise InvalidInputError(f"{what}: {error}") from None
 
 
 def encode_call_result(app: Any, serializer: str, step: StoredStep, value: object, tenant_id: str) -> Encoded:

@@ -1,0 +1,83 @@
+"""Decide when a task is undone, and build the call that does it.
+
+An undo is a stored signature that a task has added before a piece of work. If the task then ends without success, the
+transaction that ends it also stores one call of the built-in task `UNDO`, and marks the task as undone by that call.
+
+That call stands in for the task until it has ended. It takes the task's place in its ordering key, and it makes the
+task's report to its chords, so a caller keeps waiting. The task itself never runs again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.workflows.chord_writes import Part
+from outbox_core.engine.workflows.places import Place
+from outbox_core.engine.workflows.steps import plain_message
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.common.system import Entropy
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.protocols import EffectWriter
+
+UNDO = "outbox.undo"
+
+
+def is_undo_due(task: StoredEffect, *, has_failed_itself: bool = False) -> bool:
+    """Return whether a task has ended so that it must be undone.
+
+    A failure counts only if the task `has_failed_itself`, as opposed to by one of the outbox's own errors.
+    """
+    if not task.has_undo or task.skips_undo:
+        return False
+    on_failure = [undo.on_failure for undo in task.undos]
+    if task.state == State.FAILED:
+        return task.is_revoked or (has_failed_itself and all(on_failure))
+    if task.outcome == RAISED:
+        return task.is_revoked or any(on_failure)
+    return task.state == State.DONE and task.outcome in CANCELLED_OUTCOMES
+
+
+@dataclass(frozen=True, slots=True)
+class Undoing:
+    """Starts undos in one transaction. The caller stores the calls that it returns in that transaction."""
+
+    effects: EffectWriter
+    entropy: Entropy
+    transaction: Transaction
+
+    def start_if_due(
+        self, task: StoredEffect, queue: str, calls: Sequence[NewTask], *, has_failed_itself: bool = False
+    ) -> list[NewTask]:
+        """Return what to store instead of `calls`, which follow a task's end. `task` is read after that write."""
+        if is_undo_due(task, has_failed_itself=has_failed_itself):
+            return self.start(task, queue, calls)
+        return list(calls)
+
+    def start(self, task: StoredEffect, queue: str, calls: Sequence[NewTask] = ()) -> list[NewTask]:
+        """Mark a task as undone. Returns its call of UNDO, and the other `calls` without the reports to its chords."""
+        parts = [call.chord_write for call in calls if isinstance(call.chord_write, Part)]
+        place = task.place
+        undo = NewTask(
+            tenant_id=task.tenant_id,
+            task_id=self.entropy.token(),
+            bot_id=UNDO,
+            message=plain_message(task.task_id),
+            queue=broker_queue(queue),
+            default_queue=task.default_queue,
+            key=OrderingKey(task.ordering_key, blocks=False) if task.ordering_key else None,
+            kept_position=task.key_position,
+            members=task.members if parts else (),
+            place=Place(root=(place and place.root) or task.task_id, parent=task.task_id),
+        )
+        self.effects.mark_undone(self.transaction, task.effect_id, undo.task_id, parts)
+        return [*(call for call in calls if not isinstance(call.chord_write, Part)), undo]

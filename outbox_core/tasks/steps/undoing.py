@@ -1,0 +1,130 @@
+"""The undos that a claimed run adds and drops. Like steps, they are recognized by name in later runs."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.workflows.steps import MAX_UNDO_BYTES, MAX_UNDOS, Undo
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.canvas.signatures import first_durable, held_keys
+from outbox_core.tasks.steps.log import Suspension
+from outbox_core.tasks.steps.stored import StoredStepLog
+from outbox_core.tasks.steps.values import encode_value
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from outbox_core.engine.workflows.steps import StoredStep
+    from outbox_core.tasks.running.claimed import ClaimedTask
+
+
+class UndoingStepLog(StoredStepLog):
+    """Adding and dropping need no I/O. `store_undos` writes the changes, at the latest before the next work."""
+
+    def __init__(self, task: Any, run: ClaimedTask, is_leaving: Callable[[], bool], transaction: object) -> None:
+        super().__init__(task, run, is_leaving, transaction)
+        self._undos = dict(self._workflow.undos)
+        self._undo_positions = {(undo.name, undo.use): at for at, undo in self._undos.items()}
+        self._undo_uses: Counter[str] = Counter()
+        self._droppable = [at for at, undo in sorted(self._undos.items()) if not undo.use]
+        """The positions of the inherited undos and of those that this run has added, unless it has dropped them."""
+        self._unwritten: dict[int, Undo] = {}
+        self._writing = threading.Lock()
+        self._late_undo = ""
+        """The name of an undo that seems to follow its step, until that name is used again."""
+
+    def add_undo(self, name: str, signature: Any, *, on_failure: bool) -> None:
+        """Add an undo for the next step of this name, unless an earlier run has."""
+        super().add_undo(name, signature, on_failure=on_failure)
+        with self._lock:
+            self._require_running()
+            self._undo_uses[name] += 1
+            use = self._undo_uses[name]
+            steps_so_far = self._numbers.count(name)
+            if use <= steps_so_far:
+                self._late_undo = name
+            if (name, use) not in self._undo_positions:
+                self._add(self._new_undo(name, use, steps_so_far + 1, signature, on_failure=on_failure))
+            self._droppable.append(self._undo_positions[name, use])
+
+    def _new_undo(self, name: str, use: int, number: int, signature: Any, *, on_failure: bool) -> Undo:
+        request = self.task.request
+        keys = [*held_keys({"chord": request.chord, "chain": request.chain}), self.run.effect.ordering_key]
+        encoded = encode_value(self.task.app, self.task.serializer, f"the undo of {name!r}", signature)
+        return Undo(name, use, number, encoded, on_failure=on_failure, held_keys=tuple(filter(None, keys)))
+
+    def _add(self, undo: Undo) -> None:
+        _require_room([*self._undos.values(), undo])
+        position = max(self._undos, default=-1) + 1
+        self._undo_positions[undo.name, undo.use] = position
+        self._change_undo(position, undo)
+
+    def drop_undo(self, name: str) -> None:
+        """Drop the latest undo of this name. It stays stored, so that a later run does not add it again."""
+        super().drop_undo(name)
+        with self._lock:
+            self._require_running()
+            position = next((at for at in reversed(self._droppable) if self._undos[at].name == name), None)
+            if position is None:
+                raise InvalidInputError(f"drop_undo: the task has no undo {name!r}")
+            self._droppable.remove(position)
+            if self._undos[position].signature:
+                self._change_undo(position, self._undos[position].dropped())
+
+    def _require_running(self) -> None:
+        if self.stopped is not None or self._closed:
+            raise Suspension
+
+    def _change_undo(self, position: int, undo: Undo) -> None:
+        self._undos[position] = self._unwritten[position] = undo
+
+    def store_undos(self) -> None:
+        """Write the undos that were added or dropped. A parallel step waits for that write too."""
+        with self._writing:
+            with self._lock:
+                changes, self._unwritten = self._unwritten, {}
+                has_undo = any(undo.signature for undo in self._undos.values())
+            if changes:
+                self._write_undos(changes, has_undo=has_undo)
+
+    def _write_undos(self, changes: dict[int, Undo], *, has_undo: bool) -> None:
+        self._patiently(partial(self.run.store.effects.record_undos, self.run.claim, changes, has_undo=has_undo))
+
+    def record_caught(self) -> None:
+        """Also store the undos."""
+        super().record_caught()
+        self.store_undos()
+
+    def pass_on_undos(self, replacement: Any) -> None:
+        """Store each undo with the result of its step, because the task's replacement has none of its steps."""
+        with self._lock:
+            undos = {at: self._with_result(undo) for at, undo in self._undos.items() if undo.signature}
+            if undos and (replacement.subtask_type or first_durable(self.task.app, replacement) is None):
+                raise InvalidInputError("a task with an undo can be replaced only by one durable task; use step.call")
+            _require_room(undos.values())
+            self._unwritten |= {at: undo for at, undo in undos.items() if undo != self._undos[at]}
+        self.store_undos()
+
+    def _with_result(self, undo: Undo) -> Undo:
+        step = self._steps.get((undo.name, undo.step_number)) if undo.use else None
+        return undo if step is None else replace(undo, result=self._encoded_result(step))
+
+    def _encoded_result(self, step: StoredStep) -> str:
+        if is_large(step.value):
+            raise InvalidInputError(f"the result of step {step.label!r} is too large for an undo of a replaced task")
+        if step.signal is None:
+            return step.value
+        value = json.loads(self._workflow.signals[step.signal].value)
+        return encode_value(self.task.app, self.task.serializer, f"step {step.label!r}", value)
+
+
+def _require_room(undos: Iterable[Undo]) -> None:
+    sizes = [len(undo.signature) + len(undo.result) for undo in undos]
+    if len(sizes) > MAX_UNDOS or sum(sizes) > MAX_UNDO_BYTES:
+        raise InvalidInputError(f"a task has at most {MAX_UNDOS} undos with {MAX_UNDO_BYTES} bytes; pass ids")

@@ -1,0 +1,77 @@
+"""The function of `outbox.undo`. It is a workflow, with one `step.call` for each undo."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.engine.model.outcomes import RAISED
+from outbox_core.engine.workflows.chords import check_call
+from outbox_core.errors import DefinitiveError, TransientError
+from outbox_core.tasks.running.stopping import revoke_tasks
+from outbox_core.tasks.undo.arguments import UndoSignatures
+from outbox_core.tasks.undo.called import have_calls_ended
+
+if TYPE_CHECKING:
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.workflows.steps import Undo, Workflow
+    from outbox_core.tasks.running.claimed import ClaimedTask
+
+_FIRST_CHECK_S = 0.2
+_LONGEST_CHECK_S = 10.0
+
+
+def call_undos(self: Any, task_id: str) -> None:
+    """Call a task's undos, last first, and then report its end to its chords.
+
+    An undo that fails is kept as a failed task. One that cannot be called at all fails this task, after the others.
+    """
+    run: ClaimedTask = self.attempt.run
+    task = next(iter(run.store.effects.relatives([task_id])), None)
+    read = run.store.effects.caller(task_id)
+    if task is None or read is None or task.is_erased:
+        raise DefinitiveError(f"task {task_id} is no longer stored, so its undos cannot be called")
+    if not (run.call.workflow and run.call.workflow.steps):
+        _await_called_tasks(self, run, task)
+    handler = self.app.outbox.tasks.get(task.name)
+    serializer = handler.task.serializer if handler else self.app.conf.task_serializer
+    signatures = UndoSignatures(self.app, run.store, read.workflow, serializer)
+    errors = [error for undo in _due_undos(task, read.workflow) if (error := _call(self, signatures, undo))]
+    if errors:
+        raise DefinitiveError(f"{len(errors)} of the undos of task {task_id} could not be called: {errors[0]}") from (
+            ExceptionGroup("undos that were not called", errors)
+        )
+    queue = run.effect.queue
+    run.follow_ons += [check_call(run.entropy, task.tenant_id, queue, part) for part in task.undo_reports]
+
+
+def _await_called_tasks(self: Any, run: ClaimedTask, task: StoredEffect) -> None:
+    """Retry until they have ended. A task that has failed has not revoked those that it was waiting for."""
+    revoke_tasks(self.app.outbox.store, run.runtime, task.dependent_tasks, task.tenant_id)
+    if not have_calls_ended(run, task):
+        waited = (run.now() - run.effect.created_at).total_seconds()
+        reason = TransientError(f"a task that {task.task_id} has called, or its undo, has not ended")
+        raise self.retry(exc=reason, countdown=min(_FIRST_CHECK_S + waited / 5, _LONGEST_CHECK_S))
+
+
+def _due_undos(task: StoredEffect, workflow: Workflow) -> list[Undo]:
+    """An exception in `throws` is a failure that cannot be retried, so only the undos for failures apply to it."""
+    undos = [undo for _position, undo in sorted(workflow.undos.items(), reverse=True) if undo.signature]
+    is_failure = task.outcome == RAISED and not task.is_revoked
+    return [undo for undo in undos if undo.on_failure or not is_failure]
+
+
+def _call(self: Any, signatures: UndoSignatures, undo: Undo) -> Exception | None:
+    """Call an undo, and wait for it. Returns the error if no task was stored for it."""
+    steps = self.attempt.steps()
+    try:
+        signature = signatures.of(undo)
+    except TransientError:
+        raise
+    except Exception as error:  # noqa: BLE001 - decoders are user code
+        steps.number(undo.name)  # The later undos of this name keep their steps.
+        return error
+    try:
+        self.step.call(undo.name, signature)
+    except Exception as error:  # noqa: BLE001 - the undo's own error
+        return None if steps.is_of_called_task(error) else error
+    return None
