@@ -236,6 +236,10 @@ TARGETS = (
         Target(f"live start beside a backfill ({kind}), s", None, 5, _figure(f"backfill-{kind}", "longest_wait"))
         for kind in ("plain", "ordered", "limited", "bot", "rate", "slow", "again")
     ),
+    *(
+        Target(f"start beside 10,000 cancellations ({kind}), s", None, 5, _figure(f"undo-{kind}", "longest_wait"))
+        for kind in ("waiting", "calling")
+    ),
     Target("slowest page of 1,000,000 events vs 10,000", None, 5, _figure("event-lists", "growth")),
     Target("commands per effect, full batches", None, 0.05, _figure("commands", "full", "total")),
     Target("drain and claim, 3,000,000 done effects vs none", None, 1.1, _figure("history", "ratio", "median")),

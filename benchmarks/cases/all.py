@@ -28,6 +28,7 @@ from benchmarks.cases import (
     start,
     steps,
     ticks,
+    undo,
     upkeep,
     waking,
 )
@@ -51,6 +52,7 @@ CASES = (
     *sizing.CASES,
     *erasure.CASES,
     *backfill.CASES,
+    *undo.CASES,
     *event_lists.CASES,
     *commands.CASES,
     *history.CASES,
