@@ -29,6 +29,7 @@ from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.kinds import all_kinds
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import register_if_new
+from outbox_core.operations.tasks.sweeping import sweep_tasks
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.clock import MemoryClock
@@ -116,7 +117,8 @@ class LocalOutbox(Outbox):
         reached = dict[str, int]()
         for _ in range(_MAX_ROUNDS):
             end_timed_pauses(self.store, self.runtime)
-            progressed = self._observe()
+            progressed = sweep_tasks(self.store, self.runtime) > 0
+            progressed |= self._observe()
             progressed |= fire_schedules(self.store, self.runtime) > 0
             progressed |= Firing(self.store, self.runtime, self.entries).fire_all() > 0
             for tenant in maintenance.tenants_to_unblock():

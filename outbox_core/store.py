@@ -263,6 +263,21 @@ class Maintenance(EngineMaintenance, LifecycleMaintenance, Protocol):
     def revoked_within(self, age: timedelta, limit: int) -> Sequence[str]:
         """Return the keys of up to `limit` revocations that are younger than `age`, the latest first."""
 
+    def past_deadline(self, now: datetime, limit: int, *, is_indexed: bool = True) -> Sequence[StoredEffect]:
+        """Return the ids and tenants of up to `limit` tasks whose deadlines have passed.
+
+        Unless the schema step `deadlines` `is_indexed`, this reads every unfinished effect.
+        """
+
+    def forget_deadlines(self, tenant_id: str, effect_ids: Sequence[str], now: datetime) -> None:
+        """Remove the deadlines of these tasks that had passed at `now`, so that `past_deadline` omits them."""
+
+    def missed_undos(self, limit: int) -> Sequence[StoredEffect]:
+        """Return the ids and tenants of up to `limit` tasks that have ended without the undo that they may need."""
+
+    def mark_undo_checked(self, tenant_id: str, tasks: Sequence[StoredEffect]) -> None:
+        """Make `missed_undos` omit these tasks, unless they have changed since they were read."""
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         """Return unflagged tenants whose counter is ahead of their cursor, and the last tenant scanned.
 

@@ -1,4 +1,4 @@
-"""Attach the features to a dispatcher: events, webhooks, staged work, and workers with other code."""
+"""Attach the features to a dispatcher: events, webhooks, staged work, deadlines, and workers with other code."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from outbox_core.tasks.registry import handlers_of
 from outbox_core.worker.draining.direct import DirectLaunches
 from outbox_core.worker.draining.drainer import Drainer
 from outbox_core.worker.upkeep.staged_relay import StagedRelay
+from outbox_core.worker.upkeep.sweeper import Sweeper
 
 if TYPE_CHECKING:
     from outbox_core.engine.dispatch.dispatcher import Dispatcher
@@ -54,7 +55,9 @@ class Features:
             in_pool=drain_in_pool,
         )
         dispatcher.attach(self.drainer)
-        self.loops = (self.relay.loop, self.drainer.watcher)
+        sweeper = Sweeper(store, runtime, finder.polling)
+        dispatcher.poller.on_polled.append(sweeper.note_polled)
+        self.loops = (self.relay.loop, self.drainer.watcher, sweeper.loop)
 
 
 def describe_tasks(tasks: Tasks, url_database: str) -> dict[str, Any]:

@@ -259,6 +259,10 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "check_chunks",  # It removes only what no tenant's document lists.
         "revoked",
         "revoked_within",
+        "past_deadline",  # Ids and tenants' names alone.
+        "missed_undos",  # As above.
+        "forget_deadlines",  # It takes the tenant.
+        "mark_undo_checked",  # As above.
         "lagging_tenants",  # As above.
         "due_consumers",  # Names of tenants and consumers alone.
         "lifecycle_tenants",  # Tenants' names alone.

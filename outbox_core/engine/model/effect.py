@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.keys.named import Named
     from outbox_core.engine.keys.staged import StagedKey
     from outbox_core.engine.model.chunks import Chunk
+    from outbox_core.engine.model.deadlines import Deadline
     from outbox_core.engine.model.flow import OrderingKey, Placement
     from outbox_core.engine.model.states import Edge
     from outbox_core.engine.workflows.chord_writes import ChordMember, ChordWrite
@@ -481,6 +482,8 @@ class NewTask:
     """How many retries the task has asked for."""
     due: datetime | timedelta = timedelta(0)
     """When it may start, as a time or as a delay from when it is stored."""
+    deadline: Deadline | None = None
+    """How long after the call it is terminated."""
     may_exist: bool = True
     """Whether a task may already have its id. That is false if the id was generated for this call."""
     follows: bool = False
@@ -594,6 +597,8 @@ class StoredCall:
     """Whether its sender could not compute its task's keys; see `engine/keys/named.py`."""
     lacks_keys: bool = False
     """Whether it `is_named` and no worker has computed its keys yet."""
+    deadline_at: datetime | None = None
+    """When it is terminated."""
 
 
 @dataclass(frozen=True, slots=True)

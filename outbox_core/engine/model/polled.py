@@ -53,6 +53,8 @@ class Polled:
     """The time until each tick, or periodic check, is due."""
     pause_is_over: bool = False
     """Whether a pause has reached its end time, and must be lifted."""
+    needs_sweep: bool = False
+    """Whether a call's deadline has passed, or a task has ended without the undo that it may need."""
     last_revoked_at: datetime = EPOCH
     has_recent_revocation: bool = False
     schedules: Sequence[DueSchedule] = ()

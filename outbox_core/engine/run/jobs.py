@@ -7,13 +7,15 @@ calls `accept_claim` after each claim, and the pool calls `run_effect` for each 
 from __future__ import annotations
 
 from collections import defaultdict
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.frames import free_locals
 from outbox_core.engine.extending import Accepting
+from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.job import Job, Result
-from outbox_core.engine.model.outcomes import Failed, Hung, PassedOver, Refused, Rerouted
+from outbox_core.engine.model.outcomes import Failed, Hung, PassedOver, Postponed, Refused, Rerouted
 from outbox_core.engine.model.stored_queues import limiter_key
 from outbox_core.engine.run.revocations import apply_revocations, jobs_to_check
 from outbox_core.engine.run.running import contended
@@ -32,6 +34,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.handles import EngineGroup, EngineTenants
 
     TenantPauses = Mapping[str, frozenset[Scope]]
+
+_UNTIL_SWEPT = timedelta(minutes=1)
+"""The delay of a call that is claimed after its deadline. The sweep of deadlines ends it meanwhile."""
 
 
 def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatcher has
@@ -128,6 +133,9 @@ def check_effect(runtime: EngineRuntime, job: Job, pauses: frozenset[Scope]) -> 
         return Hung()
     if effect.owner != effect.tenant_id:
         return Refused(f"tenant mismatch: the effect's key has {effect.owner!r}, its tenant_id is {effect.tenant_id!r}")
+    call = effect.call
+    if call and call.deadline_at and not call.revoked and call.deadline_at <= job.now():
+        return Postponed(_UNTIL_SWEPT, DEADLINE_PASSED)
     return runtime.kind(effect).check(runtime, job, pauses)
 
 

@@ -14,6 +14,7 @@ from outbox_core.engine.keys.named_mongo import NamedCalls
 from outbox_core.engine.keys.ordering_mongo import Ordering
 from outbox_core.engine.keys.staged_mongo import StagedCalls
 from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS, inherited_deadline
 from outbox_core.engine.model.effect import Effect, Enqueued, Holder
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
@@ -144,7 +145,7 @@ class MongoEffectStore(
         by_id = {task_key(task.tenant_id, task.task_id): (task, position) for task, position in successors}
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
         fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
-        fields += ["origin", "replaced_by", "first_replaced_by"]
+        fields += ["origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
@@ -154,7 +155,7 @@ class MongoEffectStore(
                     effects.update_one(blocked, {"$set": {"key_changed": True}}, session=session, hint="ordered")
                 task, position = by_id[old["_id"]]
                 document = task_document(task.continuing(StoredEffect(old).claimed_at), now, revocations, position)
-                successor = self._continued(old, document, transaction)
+                successor = self._continued(old, document, transaction) | inherited_deadline(old, document)
                 if old.get("origin"):
                     successor["origin"] = {**old["origin"], "dependent": False, "provisional": False}
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)

@@ -12,6 +12,7 @@ from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.engine.keys.named import NAMED
 from outbox_core.engine.keys.named_codec import lacks_keys, named_fields
 from outbox_core.engine.keys.unique_codec import key_fields
+from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
 from outbox_core.engine.model.matches import call_id_of
 from outbox_core.engine.model.order import EPOCH
@@ -118,6 +119,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
         )
         if NAMED in document:
             call = replace(call, is_named=True, lacks_keys=lacks_keys(document))
+        if isinstance(document.get(DEADLINE_AT), datetime):
+            call = replace(call, deadline_at=document[DEADLINE_AT])
 
     fields["call"] = call
     fields["owner"] = owner
@@ -203,6 +206,8 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
     }
     if task.default_queue:
         document["default_queue"] = task.default_queue
+    if task.deadline:
+        document |= task.deadline.fields(now)
     if task.named:
         document |= named_fields(task.named, now)
     if task.key:

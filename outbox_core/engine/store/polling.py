@@ -30,6 +30,7 @@ from outbox_core.engine.pauses.pauses_codec import IS_OVER, PAUSES, scopes_of
 from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.store.effects_codec import REVOCATIONS, revocation_times
 from outbox_core.engine.store.queues_codec import one_queue
+from outbox_core.engine.store.sweep_codec import UNDO_MISSED, deadline_passed
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW
 from outbox_core.engine.store.workers_codec import WORKERS, decode_peer
 from outbox_core.errors import AccessDeniedError
@@ -89,6 +90,8 @@ class Polling:
         self._database = database
         self._effects = database[_EFFECTS]
         self._denied_until = 0.0
+        self.checks_sweep = False
+        """Whether polls read `Polled.needs_sweep`. Without its indexes, that would read every effect."""
 
     def poll(
         self,
@@ -105,6 +108,8 @@ class Polling:
         """
         now = estimated_now(self._database)
         pipeline = _poll_stages(queues, now, horizon, patience, app, limits)
+        if self.checks_sweep:
+            pipeline += [_any_effect(query, source="sweep") for query in (deadline_passed(now), *UNDO_MISSED)]
         with_peers = time.monotonic() >= self._denied_until
         try:
             found = self._read([*pipeline, _peers(now)] if with_peers else pipeline)
@@ -121,6 +126,7 @@ class Polling:
             cut_at=_cut_at(sample),
             pauses=scopes_of(found[PAUSES]),
             pause_is_over=bool(scopes_of(one for one in found[PAUSES] if one["over"])),
+            needs_sweep=bool(found["sweep"]),
             last_revoked_at=last_revoked_at,
             has_recent_revocation=now - last_revoked_at < LONGEST_TRANSACTION,
             peers=[decode_peer(one) for one in found[WORKERS]],
@@ -326,6 +332,11 @@ def _union(collection: str, stages: Stages, source: str = "") -> dict[str, Any]:
             "pipeline": [*stages, {"$set": {"source": {"$literal": source or collection}}}],
         }
     }
+
+
+def _any_effect(query: Mapping[str, Any], source: str) -> dict[str, Any]:
+    """Return a stage that appends the id of one matching effect, if there is any."""
+    return _union(_EFFECTS, [{"$match": query}, {"$limit": 1}, {"$project": {"_id": 1}}], source)
 
 
 def _waiting(sample: Sequence[Mapping[str, Any]]) -> list[Waiting]:

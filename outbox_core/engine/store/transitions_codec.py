@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS, SHORTEST_RETENTION
 from outbox_core.engine.model.chunks import chunk_ids
+from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS
 from outbox_core.engine.model.effect import RESTORED, TASK
 from outbox_core.engine.model.outcomes import DoneAfter, DropReason
 from outbox_core.engine.model.states import (
@@ -36,6 +37,7 @@ from outbox_core.engine.model.states import (
 )
 from outbox_core.engine.model.stored_queues import unlimited_queue
 from outbox_core.engine.store.effects_codec import call_fields
+from outbox_core.engine.store.sweep_codec import UNDO_CHECKED
 from outbox_core.engine.workflows.paths import OPEN_WAIT
 from outbox_core.engine.workflows.paths_codec import PATH_FIELDS, claimed_open_wait, path_fields
 from outbox_core.engine.workflows.steps_codec import failed_steps_fields, wait_fields
@@ -62,6 +64,10 @@ MALFORMED = {
         {"$expr": {"$gt": ["$not_before", LAST_DATE]}},
     ]
 }
+
+_LENGTH = f"${DEADLINE_MS}"
+RESTARTED_DEADLINE = {DEADLINE_AT: {"$cond": [{"$isNumber": _LENGTH}, {"$add": [NOW, _LENGTH]}, "$$REMOVE"]}}
+"""The field that gives a task which is run again the whole time of its deadline, if it has one."""
 
 # After a crash, the calls of a batch run in batches of half its size. Only one that ran alone uses an attempt.
 _WAS_BATCHED = {"$isNumber": "$batch_size"}
@@ -173,7 +179,7 @@ def edge_update(
     elif edge.runs_alone is Flag.CLEAR and (values.batch_limit or edge.waiting is not Flag.SET):
         fields["batch_limit"] = values.batch_limit or "$$REMOVE"
     fields |= _given(values)
-    fields |= _restart(edge, values) | _retention(edge, values)
+    fields |= _restart(edge, values) | _retention(edge, values) | _deadline(edge, values)
     if ran:
         fields["ran"] = own_entry({effect_id: list(period) for effect_id, period in ran.items()})
     if results:
@@ -219,6 +225,7 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
         fields |= {"in_transaction": "$$REMOVE", "refusals": "$$REMOVE", "without_undo": "$$REMOVE"}
+        fields[UNDO_CHECKED] = "$$REMOVE"
     if edge is REPLAY and values.failed_steps:
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT, "unreached"), "$$REMOVE")
     if values.accept_changes:  # A claim would copy `waits_for`.
@@ -255,6 +262,14 @@ def _retention(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     }
 
 
+def _deadline(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+    """Return the field that ends or restarts a task's deadline. A replaced task keeps it for its replacement."""
+    if edge in (REPLAY, RERUN):
+        return RESTARTED_DEADLINE
+    has_ended = edge.target in {State.DONE, State.FAILED} and values.outcome != DropReason.REPLACED
+    return {DEADLINE_AT: "$$REMOVE"} if has_ended else {}
+
+
 def own_entry(entries: Mapping[str, object], key: str = "$_id") -> dict[str, Any]:
     """Return an expression that looks up each document's `key` in `entries`. It gives null for a missing key."""
     values = {"$literal": [*entries.values(), None]}
@@ -267,6 +282,9 @@ def _retry_fields(retry: NewTask) -> dict[str, Any]:
     fields["queue"] = {"$cond": ["$revoked", "$queue", fields["queue"]]}
     if ids := chunk_ids(retry.message):  # Its steps may need the other chunks.
         fields["chunks"] = with_chunks(ids, {"$cond": ["$steps", "$chunks", []]})
+    if retry.deadline:  # It cannot extend the deadline that the task has.
+        fields[DEADLINE_AT] = {"$min": [f"${DEADLINE_AT}", {"$add": [NOW, retry.deadline.length_ms]}]}
+        fields[DEADLINE_MS] = {"$ifNull": [_LENGTH, retry.deadline.length_ms]}
     if retry.new_arguments:  # The arguments of a newer debounced call must not replace the retry's.
         fields["debounce_key"] = "$$REMOVE"
     return fields

@@ -13,12 +13,15 @@ from pymongo.errors import DuplicateKeyError, OperationFailure, PyMongoError
 
 from outbox_core.common.ids import ALL_TENANTS, is_id
 from outbox_core.engine.model.chunks import CHUNK_CHECK
+from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import LIVE, UNFINISHED, State
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.store.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.engine.store.due_queues import DueQueues, distinct_values
 from outbox_core.engine.store.effects_codec import EFFECTS, revocation_times
 from outbox_core.engine.store.leases import MongoLeases
+from outbox_core.engine.store.sweep_codec import UNDO_CHECKED, UNDO_MISSED, deadline_passed
 from outbox_core.engine.store.transitions_codec import LAST_DATE, NOW
 from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.lifecycle.consumers import LetterState
@@ -191,6 +194,37 @@ class MongoMaintenance:
         with translated():
             found = self._tolerant("revocations").find(recent, sort=[("at", -1)], limit=limit, batch_size=limit + 1)
             return list(revocation_times(found))
+
+    def past_deadline(self, now: datetime, limit: int, *, is_indexed: bool = True) -> Sequence[StoredEffect]:
+        query = deadline_passed(now)
+        if is_indexed:
+            return self._to_sweep(query, "deadlines", limit)
+        found: list[StoredEffect] = []
+        for state in UNFINISHED:
+            found += self._to_sweep({**query, "state": state.value}, STATE_INDEX[state], limit)
+        return found[:limit]
+
+    def missed_undos(self, limit: int) -> Sequence[StoredEffect]:
+        return [task for query in UNDO_MISSED for task in self._to_sweep(query, "missed_undos", limit)][:limit]
+
+    def _to_sweep(self, query: Mapping[str, Any], index: str, limit: int) -> Sequence[StoredEffect]:
+        of_tenants = {**query, "tenant_id": {"$gt": ""}}
+        with translated():
+            found = self._tolerant(EFFECTS).find(
+                of_tenants, ["tenant_id"], hint=index, limit=limit, batch_size=limit + 1
+            )
+            return [StoredEffect(one) for one in found if is_id(one["tenant_id"])]
+
+    def forget_deadlines(self, tenant_id: str, effect_ids: Sequence[str], now: datetime) -> None:
+        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": tenant_id, **deadline_passed(now)}
+        with translated():
+            self._database[EFFECTS].update_many(query, {"$unset": {DEADLINE_AT: ""}}, hint=BY_ID)
+
+    def mark_undo_checked(self, tenant_id: str, tasks: Sequence[StoredEffect]) -> None:
+        for task in tasks:
+            unchanged = {"_id": {"$in": [task.effect_id]}, "tenant_id": tenant_id, "updated_at": task.updated_at}
+            with translated():
+                self._database[EFFECTS].update_one(unchanged, {"$set": {UNDO_CHECKED: True}}, hint=BY_ID)
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         join = {"from": "trigger_cursors", "localField": "_id", "foreignField": "_id", "as": "cursor"}

@@ -21,9 +21,11 @@ from outbox_core.common.system import SystemClock
 from outbox_core.engine.keys.named_codec import LACKS_KEYS, NAMED_POSITION
 from outbox_core.engine.limits.limiters import LIMITER_TTL
 from outbox_core.engine.model.causes import CAUSE, PUBLISHER, SOURCE
+from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import BOARD, LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.states import LIVE, UNFINISHED, State
 from outbox_core.engine.model.workers import WORKER_TTL
+from outbox_core.engine.store.sweep_codec import MAY_NEED_UNDO, UNDO_CHECKED
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
 from outbox_core.stores.mongo.errors import REFUSALS, translated
@@ -657,6 +659,18 @@ _HISTORY = (
     ),
 )
 
+_DEADLINES = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Polls and the sweep: the unfinished calls with deadlines. Other effects are not in it.
+            _index("deadlines", DEADLINE_AT, partialFilterExpression={DEADLINE_AT: {"$exists": True}}),
+            # Polls and the sweep: the tasks that have ended without success, and whose undos have not been started.
+            _index("missed_undos", "has_undo", "without_undo", UNDO_CHECKED, partialFilterExpression=MAY_NEED_UNDO),
+        ),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -696,6 +710,8 @@ STEPS = (
     SchemaStep(number=27, name="named", collections=_NAMED, needed=False),
     # Until this is applied, an erasure reads all of a tenant's finished tasks.
     SchemaStep(number=28, name="history", collections=_HISTORY, needed=False),
+    # Until this is applied, workers search the unfinished effects for deadlines, and start no undo that was missed.
+    SchemaStep(number=29, name="deadlines", collections=_DEADLINES, needed=False),
 )
 
 

@@ -20,6 +20,7 @@ from outbox_core.common.user_code import positional_parameters
 from outbox_core.engine.model.effect import PUBLISH
 from outbox_core.engine.run.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.canvas.batches import in_batches
+from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadline, refuse_canvas_deadlines
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
 from outbox_core.tasks.canvas.signatures import first_durable, task_of
 from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fit
@@ -147,7 +148,10 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def apply(signature: Any, /, *args: Any, **options: Any) -> Any:
         app = unproxied(signature.app)
-        if not hasattr(app, "outbox") or (canvas_of(app) and options.get("session") is None):
+        if not hasattr(app, "outbox"):
+            return original(signature, *args, **options)
+        refuse_canvas_deadline(app, signature, {**signature.options, **options})
+        if canvas_of(app) and options.get("session") is None:
             return original(signature, *args, **options)
         durable = first_durable(app, [signature, *(options.get("chain") or ())])
         first = durable or {"task": "a canvas", "options": {}}
@@ -155,6 +159,7 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
             return signature.clone().freeze()
         if durable is None:
             return original(signature, *args, **options)
+        refuse_canvas_deadlines(app, signature)
         session = options.pop("session", None)  # Celery would copy it with the other options.
         send = partial(original, signature, *args, **options)
         if app.conf.task_always_eager:

@@ -13,9 +13,11 @@ from outbox_core.common.ids import TASKS, as_id, is_built_in, require_event_id, 
 from outbox_core.engine.keys.named import Named
 from outbox_core.engine.model.causes import trace_of_call
 from outbox_core.engine.model.chunks import MOVED_BYTES
+from outbox_core.engine.model.deadlines import deadline_of
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.errors import InvalidInputError, StrictModeError
+from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadline
 from outbox_core.tasks.canvas.placing import place_of_call
 from outbox_core.tasks.canvas.signatures import WITHIN_KEYS, chord_members, held_keys, require_mappable, task_of, walk
 from outbox_core.tasks.current import current_canvas
@@ -56,7 +58,7 @@ _KNOWN = frozenset({
     *_REQUEST_FIELDS, *_FOLLOW_ONS, *_PUBLISHING, *UNIQUE_OPTIONS,
     "task_id", "tenant", "countdown", "eta", "expires", "retries", "headers", "time_limit", "soft_time_limit", "queue",
     "priority", "serializer", "add_to_parent", "result_cls", "task_type", "ordering_key", "chord", "durable", RANK,
-    "periodic",
+    "periodic", "deadline",
 })  # fmt: skip
 """Any other option becomes one of the request's `properties`, as in Celery."""
 
@@ -127,6 +129,9 @@ def _build(
         kwargs = {**kwargs, **new_keywords}
     merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
     unique = merging.unique(unique_scope(task, request), args, kwargs, key) if merging else None
+    deadline = deadline_of(options)
+    if deadline and unique:
+        raise InvalidInputError("deadline: a unique or debounced call is merged with others, so it cannot have one")
 
     results = _chord_results(args)
     if results:
@@ -160,12 +165,13 @@ def _build(
             message=message,
             queue=task.outbox_flow.stored_queue(options["queue"], bot_id),
             default_queue=default_queue_of(task.app),
-            named=_named(options, may_merge=merging is not None) if task.outbox_remote else None,
+            named=_named(options, may_merge=merging is not None and not deadline) if task.outbox_remote else None,
             key=key,
             unique=unique,
             rank=options.get(RANK) or rank_of(task.app, options.get("priority", 0)),
             retries=_count("retries", options.get("retries", 0), 2**31),
             due=due,
+            deadline=deadline,
             may_exist="task_id" in options,
             replaces=bool(options.get("replaced_task_nesting")),
             members=members,
@@ -258,6 +264,8 @@ def _check(task: DurableTask, tenant_id: str, options: Mapping[str, Any]) -> Non
     check_call_options(task.app, task.name, options.keys() - _KNOWN, is_durable=True, stamps=stamps)
     if "task_id" in options:
         require_event_id(as_id(options["task_id"]), "task_id")
+    if deadline_of(options) and task.outbox_flow.batch:
+        raise InvalidInputError("deadline: one call of a batch cannot be terminated; pass expires")
     if "ordering_key" in options:
         task.outbox_flow.key(TASKS, options["ordering_key"])
     for name in _FOLLOW_ONS.keys() & options.keys():
@@ -272,6 +280,7 @@ def check_follow_ons(app: Any, tenant_id: str, given: Any) -> None:
             raise InvalidInputError(f"a follow-on must be a signature such as task.s(), not {signature!r:.80}")
     for signature in walk(signatures):
         options = signature["options"]
+        refuse_canvas_deadline(app, signature, options)
         if as_id(options.get("tenant", tenant_id)) != tenant_id:
             raise InvalidInputError(
                 f"follow-on task {signature['task']} inherits tenant {tenant_id}; remove its tenant"

@@ -17,9 +17,11 @@ def _by_name(advice: dict[str, str]) -> dict[str, str]:
 
 
 _EVERYWHERE = _by_name({
-    "timeouts execution_timeout start_to_close_timeout job_timeout max_duration run_timeout task_timeout "
-    "workflow_timeout": "pass time_limit or soft_time_limit, in seconds",
-    "schedule_timeout schedule_to_start_timeout schedule_to_close_timeout ttl max_age": "pass expires, in seconds",
+    "start_to_close_timeout job_timeout task_timeout": "pass time_limit or soft_time_limit, in seconds",
+    "timeouts execution_timeout max_duration run_timeout":
+        "pass time_limit or soft_time_limit, in seconds, for one run, or deadline to apply_async for the whole call",
+    "workflow_timeout schedule_to_close_timeout": 'pass deadline to apply_async, such as "2h"',
+    "schedule_timeout schedule_to_start_timeout ttl max_age": "pass expires, in seconds",
     "maximum_attempts max_recovery_attempts retries_allowed attempts retry_when retry_on retry_exceptions "
     "retry_strategy": "give the task autoretry_for and max_retries",
     "min_backoff backoff_factor backoff_rate backoff_coefficient interval_seconds retry_delay retry_delay_seconds":
@@ -43,6 +45,7 @@ _EVERYWHERE = _by_name({
 
 _OF_TASKS = _EVERYWHERE | _by_name({
     "timeout": _EVERYWHERE["timeouts"],
+    "deadline": "pass it to apply_async",
     "retry retry_policy": _EVERYWHERE["attempts"],
     "schedule run_every": _EVERYWHERE["cron"],
     "trigger triggers event on_event on_events": 'subscribe with on=Match(types=["order.placed"])',

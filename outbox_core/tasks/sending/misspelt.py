@@ -32,6 +32,8 @@ _TASK_OPTIONS = (
 )
 _NEW_TASK_OPTIONS = ("retry_steps",)
 """Release 0.6 lacked these, so a mistake with one must not fail a check that `strict=True` enforces."""
+_NEW_CALL_OPTIONS = ("deadline",)
+"""The same holds for these options of a call."""
 _CALL_OPTIONS = ("tenant", "session", "ordering_key", "durable", *UNIQUE_OPTIONS)
 _ONLY_FOR_CALLS = ("tenant", "session", "countdown", "eta")
 _LIMIT_KEYS = ("concurrency_key", "rate_limit_key", "limit_key")
@@ -166,7 +168,8 @@ def check_call_options(
 def _advice_for_call(app: Any, task_name: str, name: str) -> str:
     if name in _NEW_TASK_OPTIONS:
         return "pass it to the task's decorator"
-    advice = advice_for_call(name)
+    near = _nearest(name, _NEW_CALL_OPTIONS)
+    advice = f"did you mean {near}?" if near else advice_for_call(name)
     return advice if advice and not is_own_name(type(app.tasks.get(task_name)), name) else ""
 
 

@@ -15,6 +15,7 @@ from outbox_core.engine.keys.named import NAMED, named_field, read_named
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.keys.unique import read_unique, unique_fields
 from outbox_core.engine.model.chunks import Chunk, distinct, is_large, packed, split, unpacked
+from outbox_core.engine.model.deadlines import Deadline
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.stored_queues import broker_queue, large_queue
@@ -284,6 +285,7 @@ def _call_fields(task: NewTask) -> dict[str, Any]:
         "rank": task.rank,
         "retries": task.retries,
         "due": task.due.isoformat() if isinstance(task.due, datetime) else task.due.total_seconds(),
+        "deadline": task.deadline,
         "replaces": task.replaces,
         "members": task.members,
         "chord": task.chord_write and _chord_fields(task.chord_write),
@@ -350,7 +352,7 @@ def decode_calls(calls: list[dict[str, Any]], age: timedelta) -> list[NewTask]:
 
 
 def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
-    """A countdown and `expires` in seconds run from the call, not from the relay."""
+    """A countdown, a deadline and `expires` in seconds run from the call, not from the relay."""
     fields = {**fields, **fields.get("large", {})}
     due = fields.get("due", 0)
     require_event_id(fields["task_id"], "task_id")
@@ -364,6 +366,7 @@ def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
         rank=int(fields.get("rank", 0)),
         retries=int(fields.get("retries", 0)),
         due=datetime.fromisoformat(due) if isinstance(due, str) else max(timedelta(0), timedelta(seconds=due) - age),
+        deadline=Deadline(*map(int, fields["deadline"])).aged(age) if "deadline" in fields else None,
         replaces=bool(fields.get("replaces")),
         relayed=True,
         members=tuple(ChordMember(*member) for member in fields.get("members", ())),

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from celery.canvas import Signature, chord, chunks, group, maybe_signature
 
 from outbox_core.common.ids import task_key
+from outbox_core.engine.model.deadlines import deadline_of
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
@@ -24,6 +25,7 @@ from outbox_core.engine.workflows.steps import require_room
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas.collecting import collected
+from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadlines
 from outbox_core.tasks.canvas.signatures import HELD_KEYS, SOLE_MEMBER, first_durable, held_keys, task_of
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.serialization import decode_message
@@ -54,6 +56,7 @@ def require_durable(app: Any, signature: object) -> None:
         raise InvalidInputError(f"step.call takes a signature such as task.s(), not {signature!r:.80}")
     if not is_empty(signature) and first_durable(app, signature) is None:
         raise InvalidInputError(f"step.call needs a durable task, and {signature!r:.80} has none")
+    refuse_canvas_deadlines(app, signature)
 
 
 def require_undo(app: Any, signature: Any, on_failure: object) -> None:
@@ -64,6 +67,7 @@ def require_undo(app: Any, signature: Any, on_failure: object) -> None:
         )
     if not isinstance(on_failure, bool):
         raise InvalidInputError(f"add_undo: on_failure must be True or False, not {on_failure!r:.80}")
+    deadline_of(signature.options)
     task = task_of(app, signature)
     called = signature.clone((None,))
     try:
