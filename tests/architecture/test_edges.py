@@ -74,6 +74,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/sending/routing.py",
     "outbox_core/tasks/sql/relay.py",
     "outbox_core/tasks/steps/errors.py",
+    "outbox_core/tasks/undo/calling.py",
     "outbox_core/telemetry/otel.py",
     "outbox_core/worker/celery/beat.py",
     "outbox_core/worker/celery/failed_start.py",

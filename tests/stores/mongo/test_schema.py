@@ -163,6 +163,8 @@ def test_indexes_of_active_work_exclude_finished_work(databases: Databases) -> N
     assert keys["trigger_effects"] == {
         "named": 0,
         "built_in": 0,
+        "deadlines": 0,
+        "missed_undos": 0,
         "by_event": 0,
         "dead_by_name": 10,
         "dead_by_error": 10,

@@ -74,6 +74,7 @@ def test_workers_wait_for_every_unique_index():
         "deliveries",
         "named",
         "history",
+        "deadlines",
     }
 
 
