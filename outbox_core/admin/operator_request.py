@@ -19,6 +19,7 @@ class OperatorRequest:
     A replay `from_start` forgets a task's steps. One `from_step` forgets those at `step_positions`.
     `despite` names steps that have followed an error. `accepted` has the id and claim of each task that it covers.
     With `accept_changes`, a task that is made due loses its open wait.
+    `terminate` and `without_undo` say how a task is stopped, and also apply to the tasks that it waits for.
     """
 
     by: str
@@ -28,6 +29,8 @@ class OperatorRequest:
     from_step: str = ""
     step_positions: tuple[int, ...] = ()
     accept_changes: bool = False
+    terminate: bool = False
+    without_undo: bool = False
     despite: tuple[str, ...] = ()
     accepted: tuple[tuple[str, str], ...] = ()
 

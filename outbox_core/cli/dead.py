@@ -22,6 +22,7 @@ from outbox_core.cli.options import (
     parse_time,
     require_why,
     stacked,
+    without_undo_option,
 )
 from outbox_core.cli.output import (
     counted,
@@ -326,6 +327,7 @@ def _add_settling_command(settling: Settling, *own_options: Decorator) -> None:
         as_json: bool,
         from_start: bool = False,
         despite: tuple[str, ...] = (),
+        without_undo: bool = False,
         **terms: Any,  # noqa: ANN401 - filter options
     ) -> None:
         filters = _Filter(**terms)
@@ -338,6 +340,8 @@ def _add_settling_command(settling: Settling, *own_options: Decorator) -> None:
             options["from_start"] = True
         if despite:
             options["despite"] = despite
+        if without_undo:
+            options["without_undo"] = True
         with opened() as outbox:
             if letter_ids:
                 report, found = _settle_by_id(outbox, settling, letter_ids, options, dry_run=dry_run)
@@ -352,7 +356,7 @@ _add_settling_command(
     click.option("--from-start", is_flag=True, help="Run a task's finished steps again. Its signals are kept."),
     despite_option,
 )
-_add_settling_command(Settling.DISCARD)
+_add_settling_command(Settling.DISCARD, without_undo_option)
 
 
 def _require_selection(settling: Settling, letter_ids: tuple[str, ...], filters: _Filter, *, every: bool) -> None:

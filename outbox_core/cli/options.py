@@ -30,6 +30,9 @@ def stacked(*options: Decorator) -> Decorator:
     return decorate
 
 
+without_undo_option = click.option(
+    "--without-undo", is_flag=True, help="Skip the undos of these tasks, and of the tasks that they wait for."
+)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document on stdout.")
 declared_or_tenant_option = click.option(
     "--tenant", metavar="TENANT", help="Tenant id, or '*' for all tenants.  [default: '*', then default]"

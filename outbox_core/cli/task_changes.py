@@ -23,7 +23,7 @@ from outbox_core.cli.changing import (
     without_postgres_option,
 )
 from outbox_core.cli.opening import load_tasks, opened
-from outbox_core.cli.options import json_option, require_why, stacked
+from outbox_core.cli.options import json_option, require_why, stacked, without_undo_option
 from outbox_core.cli.output import counted, echo, print_json
 from outbox_core.cli.task_filter import TaskFilter, filter_options, report_unrelayed
 from outbox_core.common.ids import effect_label
@@ -50,7 +50,8 @@ _HELP = {
     "their waits do not end.",
     TaskAction.CANCEL: "Cancel tasks that are not running.\n\nTheir results become REVOKED, and the rest of their "
     "chains never run. Failed tasks are cancelled only by id or with --state failed.",
-    TaskAction.TERMINATE: "Stop running tasks, and cancel the others.\n\nAdd --state running to leave the others.",
+    TaskAction.TERMINATE: "Stop running tasks, and cancel the others.\n\nThe tasks that they wait for are "
+    "terminated too. Add --state running to leave the others.",
     TaskAction.MOVE: "Move waiting and failed tasks to another queue.\n\nThey keep their times, order and limits.",
     TaskAction.ERASE: "Remove the data of tasks that have ended.\n\nTheir arguments, results, steps, signals, errors "
     "and logs are removed, and their ids are kept. Failed ones can no longer be retried. It refuses --all. It lists "
@@ -102,6 +103,7 @@ def change_commands() -> list[click.Command]:
         help="Also erase the tasks that these have called, or were followed or replaced by.",
     )
     own[TaskAction.ERASE] = [with_calls, without_postgres_option]
+    own[TaskAction.CANCEL] = own[TaskAction.TERMINATE] = [without_undo_option]
     return [_command(action, *own.get(action, ())) for action in TaskAction]
 
 
@@ -136,6 +138,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         despite: tuple[str, ...] = (),
         to: str | None = None,
         accept_changes: bool = False,
+        without_undo: bool = False,
         with_calls: bool = False,
         without_postgres: bool = False,
         **terms: Any,  # noqa: ANN401 - filter options
@@ -150,6 +153,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         options: dict[str, Any] = {"by": by, "why": why or "count", "rate": parse_rate(rate)}
         options |= {"from_start": from_start, "from_step": from_step, "to": to, "accept_changes": accept_changes}
         options |= {"with_calls": with_calls, "without_postgres": without_postgres, "despite": despite}
+        options |= {"without_undo": without_undo}
         is_erasure = action is TaskAction.ERASE
         with opened() as outbox:
             if is_erasure or action is TaskAction.AGAIN:

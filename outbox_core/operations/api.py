@@ -276,6 +276,7 @@ class OperatorMethods(Wiring):
         by: str,
         why: str,
         rate: int = DEFAULT_RATE,
+        without_undo: bool = False,
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Discard dead letters by id; see `DeadLetters.discard`. Raises LetterNotFoundError before any write."""
@@ -283,7 +284,15 @@ class OperatorMethods(Wiring):
         from outbox_core.operations.dead_letters import settle_letters
 
         return settle_letters(
-            self._letters, self.runtime, Settling.DISCARD, letter_ids, by=by, why=why, rate=rate, stopping=stopping
+            self._letters,
+            self.runtime,
+            Settling.DISCARD,
+            letter_ids,
+            by=by,
+            why=why,
+            rate=rate,
+            without_undo=without_undo,
+            stopping=stopping,
         )
 
     def explain(  # noqa: PLR0913 - one keyword per kind of target

@@ -204,14 +204,19 @@ class DeadLetters:
         by: str,
         why: str,
         rate: int = DEFAULT_RATE,
+        without_undo: bool = False,
         dry_run: bool = False,
         progress: Callable[[SettleReport], object] | None = None,
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
-        """Settle the matching dead letters without running them. The arguments are as in `replay`."""
+        """Settle the matching dead letters without running them.
+
+        A task's undos are called, unless `without_undo` is set. The other arguments are as in `replay`.
+        """
         if dry_run:
             return self._dry_run(by, why, rate)
-        return self._settle(Settling.DISCARD, self._request(by, why), rate, progress, stopping)
+        request = replace(self._request(by, why), without_undo=without_undo)
+        return self._settle(Settling.DISCARD, request, rate, progress, stopping)
 
     def _request(self, by: str, why: str) -> OperatorRequest:
         return operator_request(by, why, self._runtime.entropy.token())
@@ -390,6 +395,7 @@ def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
     rate: int,
     from_start: bool = False,
     despite: Sequence[str] = (),
+    without_undo: bool = False,
     dry_run: bool = False,
     stopping: Callable[[], bool] | None = None,
 ) -> SettleReport:
@@ -397,7 +403,8 @@ def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
 
     Raises LetterNotFoundError before writing anything.
     """
-    request = replace(with_despite(operator_request(by, why, runtime.entropy.token()), despite), from_start=from_start)
+    request = with_despite(operator_request(by, why, runtime.entropy.token()), despite)
+    request = replace(request, from_start=from_start, without_undo=without_undo)
     runtime = stopped_by(stopping, runtime)
     limiter = RateLimiter(runtime, require_rate(rate))
     forbid_in_observer(f"{settling.value} dead letters")

@@ -10,7 +10,7 @@ Operators see them in listings under these names:
 - `outbox.end_replaced` ends a task that a chain has replaced, if that chain stops before its last task, and
   `outbox.close_replaced` if an expected exception ends it.
 - `outbox.store_result`, `outbox.store_revoked` and `outbox.copy_result` store the results of a task that will not run,
-  of cancelled tasks, and of relayed calls that were merged.
+  of cancelled tasks, and of relayed calls that were merged. `outbox.store_revoked` also sends `task_revoked`.
 - `outbox.write_result` writes a result that a Redis result backend did not take.
 - `outbox.forget_results` removes the results of erased tasks from a backend such as Redis.
 - `outbox.relay` holds a row of a SQL transaction that the relay could not store, or that was too large for a row.
@@ -60,6 +60,7 @@ from outbox_core.engine.workflows.ending import (
     FORGET_RESULTS,
     REFUSED_OUTCOME,
     REVOKE_CHILDREN,
+    STOPPED_TASK,
     STORE_RESULT,
     STORE_REVOKED,
     WRITE_RESULT,
@@ -82,6 +83,7 @@ from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.redis_results import FIRST_RETRY_S, RedisResults
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.claimed import UNKNOWN
+from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.producer import SENT_HEADERS, UNANSWERED, bounded_producer, with_producer
 from outbox_core.tasks.sending.reused import reused_task_ids
@@ -461,10 +463,19 @@ def _deliver(self: _OwnTask, task_id: str, *fields: str) -> None:
         _logger.warning("task %s finished before its signal %r was delivered", task_id, signal.name)
 
 
-def _revoke_children(self: _OwnTask, *task_ids: str) -> None:
-    """Revoke the tasks that a revoked or cancelled one was waiting for."""
+def _revoke_children(self: _OwnTask, *ids: str) -> None:
+    """Stop the tasks that a revoked or cancelled one was waiting for, in the way in which it was stopped."""
     run = self.attempt.run
-    self.app.outbox.revoke(*task_ids, tenant=run.effect.tenant_id)
+    stopped_ids = [one.removeprefix(STOPPED_TASK) for one in ids if one.startswith(STOPPED_TASK)]
+    stopped = run.store.effects.relatives(stopped_ids) if stopped_ids else ()
+    revoke_tasks(
+        self.app.outbox.store,
+        run.runtime,
+        valid_task_ids(ids),
+        run.effect.tenant_id,
+        terminate=any(task.is_terminated for task in stopped),
+        without_undo=any(task.skips_undo for task in stopped),
+    )
 
 
 def _undo(self: _OwnTask, task_id: str) -> None:
@@ -503,14 +514,18 @@ def _store_chunk(self: _OwnTask, chunk_id: str, text: str) -> None:
     self.attempt.run.store.effects.store_chunks([Chunk(chunk_id, unpacked(text))], RUN_TTL)
 
 
-def _store_revoked(self: _OwnTask, *tasks: list[str]) -> None:
-    """Store the results of cancelled tasks. The backend "outbox" reads them from their effects."""
+def _store_revoked(self: _OwnTask, *tasks: list[Any]) -> None:
+    """Store the results of cancelled tasks, and send `task_revoked`. The backend "outbox" derives the results."""
+    from outbox_core.tasks.running.cancelled import announce_cancelled  # noqa: PLC0415 - a sender does not need it
+
     for task_id, bot_id, reply_to in tasks:
         handler = self.app.outbox.tasks.get(bot_id)
         backend = handler.task.backend if handler else self.backend
-        if not isinstance(backend, OutboxBackend):
+        if reply_to is not None and not isinstance(backend, OutboxBackend):
             request = Context(id=task_id, task=bot_id, correlation_id=task_id, reply_to=reply_to or None)
             backend.mark_as_revoked(task_id, CANCELLED, request=request)
+    # Last, because a retry after an error of the backend would send the signals again.
+    announce_cancelled(self.app.outbox, self.attempt.run, [task_id for task_id, name, _ in tasks if name])
 
 
 def _relay(self: _OwnTask, age_s: float, packed: str) -> None:

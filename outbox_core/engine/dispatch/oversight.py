@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.dispatch.loop import REST_S, Loop
 from outbox_core.engine.model.workers import RECORD_INTERVAL, SILENT_AFTER
+from outbox_core.engine.run.revoked_runs import revoked_runs
 from outbox_core.errors import AccessDeniedError, OutboxError
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ class Oversight:
         """Called after a report, with the topics (see `peers.py`) that only the previous report had."""
         self.loop = Loop("reporting to operators", self._step, busy_wait_s=_STEP_S)
         peers.on_update.append(self.loop.wake)
+        revoked_runs.keep()
 
     def _step(self) -> float:
         self._terminate_requested()
@@ -93,6 +95,8 @@ class Oversight:
         self._checked_at = now
         claims = self._finder.terminated_claims([one.effect.effect_id for job in jobs for one in job.members])
         for job in jobs:
+            if claims.get(job.effect.effect_id) not in {None, job.claim_id}:
+                revoked_runs.add(job)
             # Terminating one call of a batch must not end the others.
             if any(claims.get(one.effect.effect_id) != job.claim_id for one in job.members):
                 continue

@@ -584,6 +584,11 @@ class StoredEffect:
         return self.document.get("without_undo") is True
 
     @property
+    def is_terminated(self) -> bool:
+        """Whether it was terminated, even while it waited, so that the tasks which it waits for must be too."""
+        return self.document.get("terminated") is True
+
+    @property
     def undone_by(self) -> str:
         """The id of the call of `outbox.undo` after which it must not run again, or ""."""
         return stored_text(self.document, "undone_by")
@@ -598,6 +603,7 @@ class StoredEffect:
                 succeeded=False,
                 value=stored_text(entry, "value"),
                 reason=stored_text(entry, "reason"),
+                late_value=stored_text(entry, "late_value"),
             )
             for entry in self._listed("undo_reports")
         ]

@@ -43,9 +43,20 @@ current_cancellation: ContextVar[Cancellation | None] = ContextVar("outbox_cance
 
 
 class StopCheck:
-    """Answers `is_cancelled` for one call of a task's function, whose time limits begin now."""
+    """Answers `is_cancelled` for one call of a task's function, whose time limits begin now.
 
-    def __init__(self, clock: Clock, hard: timedelta | None = None, soft: timedelta | None = None) -> None:
+    A revocation counts only if `is_revoked` is given. It interrupts nothing, so the function's result is kept.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        hard: timedelta | None = None,
+        soft: timedelta | None = None,
+        is_revoked: Callable[[], bool] | None = None,
+    ) -> None:
+        self._is_revoked = is_revoked
+        self.has_seen_revocation = False
         self._cancellation = current_cancellation.get() or Cancellation()
         self._clock = clock
         self._began_at = clock.monotonic()
@@ -60,7 +71,10 @@ class StopCheck:
             self._noticed = RunCancelledError()
         elif self._hard is not None and elapsed >= self._hard:
             self._noticed = BotOverstayedError(self._hard)
-        return self._noticed is not None or (self._soft is not None and elapsed >= self._soft)
+        elif self._is_revoked is not None and self._is_revoked():
+            self.has_seen_revocation = True
+        is_stopped = self._noticed is not None or self.has_seen_revocation
+        return is_stopped or (self._soft is not None and elapsed >= self._soft)
 
     def call(self, function: Callable[[], object]) -> object:
         """Call the function, and return its result.

@@ -117,12 +117,12 @@ class WorkFinder:
             return self._effects.update_many({**query, "_id": {"$in": ids}}, update, hint=BY_ID).modified_count
 
     def terminated_claims(self, effect_ids: Sequence[str]) -> Mapping[str, str]:
-        """Return the id of the claim whose run must end, for each of these tasks that an operator has terminated."""
+        """Return the id of the claim whose run must end, or "" if none, for each of these tasks that is revoked."""
         tenant_ids = list({split_key(effect_id)[0] for effect_id in effect_ids})
-        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": {"$in": tenant_ids}, "terminated_claim": {"$gt": ""}}
+        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": {"$in": tenant_ids}, "revoked": True}
         with translated():
             found = self._effects.find(query, ["terminated_claim"], hint=BY_ID)
-            return {one["_id"]: one["terminated_claim"] for one in found}
+            return {one["_id"]: one.get("terminated_claim") or "" for one in found}
 
     def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[StoredEffect]:
         """Return up to `limit` pending tasks in these queues that are not due yet."""

@@ -124,10 +124,13 @@ class EffectWriter(Protocol):
         announce the new tasks. Raises ContentionError as `enqueue` does.
         """
 
-    def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
+    def revoke(
+        self, task_ids: Sequence[str], *, terminate: bool = False, without_undo: bool = False
+    ) -> Sequence[Revoked]:
         """Mark tasks as revoked if they are unfinished, or are replaced and still wait for their canvas.
 
         Waiting tasks become due, so that a worker drops them. With `terminate`, the runs of claimed tasks are ended.
+        With `without_undo`, their undos are not called.
         """
 
     def revocation_times(self, effect_ids: Collection[str]) -> Mapping[str, datetime]:

@@ -39,6 +39,7 @@ _FIELDS = [
     "in_transaction",
     "created_at",
     "revoked",
+    "terminated",
     "members",
     "place",
     "steps",
@@ -76,30 +77,34 @@ class RelativeWrites(EffectCollections):
         fields = [*_FIELDS, *_MESSAGE_FIELDS] if with_message else _FIELDS
         return list(map(StoredEffect, self._read(self._with_ids(keys), fields, transaction)))
 
-    def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
+    def revoke(
+        self, task_ids: Sequence[str], *, terminate: bool = False, without_undo: bool = False
+    ) -> Sequence[Revoked]:
         rows = self.relatives(task_ids)
         written: set[str] = set()
         for _ in range(_REVOKE_ROUNDS):
             remaining = [row for row in rows if _is_open(row) and not (row.is_revoked and row.effect_id in written)]
             if not remaining:
                 break
-            self._mark_revoked(remaining, terminate=terminate)
+            self._mark_revoked(remaining, terminate=terminate, without_undo=without_undo)
             written.update(row.effect_id for row in remaining)
             rows = self.relatives(task_ids)  # A revoked task starts no others, so this shows all of them.
         # An earlier call may have been interrupted before it reached a replaced task's canvas.
         return [_revoked(row) for row in rows if row.is_revoked and (row.effect_id in written or bool(row.replaced_by))]
 
-    def _mark_revoked(self, rows: Sequence[StoredEffect], *, terminate: bool) -> None:
+    def _mark_revoked(self, rows: Sequence[StoredEffect], *, terminate: bool, without_undo: bool = False) -> None:
         """Mark tasks as revoked. A continued task ends at once, because no worker will claim it."""
+        marks = stop_marks(terminate=terminate, without_undo=without_undo)
         by_queue: dict[str, list[str]] = defaultdict(list)
         for row in rows:
             if not row.is_continued:
                 by_queue[unlimited_queue(row.queue)].append(row.effect_id)
         for queue, ids in by_queue.items():
-            self._update_all({**self._with_ids(ids), **_UNFINISHED}, revoke_update(queue, terminate=terminate))
+            update = [*revoke_update(queue, terminate=terminate), *marks]
+            self._update_all({**self._with_ids(ids), **_UNFINISHED}, update)
         if continued := [row.effect_id for row in rows if row.is_continued]:
             ended = {"revoked": True, "outcome": DropReason.REVOKED.value, "done_at": NOW, "updated_at": NOW}
-            self._update_all({**self._with_ids(continued), **CONTINUED}, [{"$set": ended}])
+            self._update_all({**self._with_ids(continued), **CONTINUED}, [{"$set": ended}, *marks])
 
     def end_replaced(self, task_ids: Sequence[str]) -> Sequence[str]:
         rows = self.relatives(task_ids)
@@ -148,6 +153,12 @@ class RelativeWrites(EffectCollections):
 
     def _with_ids(self, effect_ids: Sequence[str]) -> dict[str, Any]:
         return {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants}
+
+
+def stop_marks(*, terminate: bool, without_undo: bool) -> list[dict[str, Any]]:
+    """Return the stages of an update that record how a task was stopped. A plain stop needs none."""
+    marks = {"terminated": terminate, "without_undo": without_undo}
+    return [{"$set": {name: True}} for name, is_set in marks.items() if is_set]
 
 
 def _is_open(row: StoredEffect) -> bool:

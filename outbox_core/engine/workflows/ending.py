@@ -36,6 +36,9 @@ STORE_RESULT = "outbox.store_result"
 WRITE_RESULT = "outbox.write_result"
 FORGET_RESULTS = "outbox.forget_results"
 
+STOPPED_TASK = "#"
+"""Precedes the id of the stopped task in the arguments of REVOKE_CHILDREN. Release 0.6.0 skips it as invalid."""
+
 REFUSED_OUTCOME = "the outcome cannot be stored"
 """The beginning of the error message of a task whose outcome MongoDB can never accept."""
 
@@ -71,7 +74,7 @@ def calls_after_outcome(
         children = [
             task_id for step in call.workflow.steps.values() if not step.has_result for task_id in step.children
         ]
-        calls += revoking(entropy, effect.tenant_id, effect.queue, children)
+        calls += revoking(entropy, effect.tenant_id, effect.queue, children, like=effect.task_id)
     return calls
 
 
@@ -132,14 +135,15 @@ def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: str, reaso
 def ending_relatives(entropy: Entropy, task: StoredEffect, queue: str) -> list[NewTask]:
     """Return the calls that end the tasks which a stopped task continues, waits for or was replaced by."""
     replaced = _own_call(END_REPLACED, entropy, task.tenant_id, queue, task.continues)
-    revoked = revoking(entropy, task.tenant_id, queue, task.dependent_tasks)
+    revoked = revoking(entropy, task.tenant_id, queue, task.dependent_tasks, like=task.task_id)
     return [*replaced, *revoked]
 
 
-def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequence[Sequence[str]]) -> NewTask:
-    """Return the call that marks cancelled tasks as revoked in the result backend.
+def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequence[Sequence[str | None]]) -> NewTask:
+    """Return the call that marks cancelled tasks as revoked in the result backend, and sends `task_revoked`.
 
-    A worker must do this, because operators' tools have no result backend.
+    A worker must do this, because operators' tools have neither a result backend nor the signal's receivers. Each task
+    is its id, its name or "" to send no signal, and its `reply_to` or None to store no result.
     """
     message = plain_message(*tasks)
     return NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=STORE_REVOKED, message=message, queue=queue)
@@ -176,9 +180,13 @@ def continuing(
     return calls
 
 
-def revoking(entropy: Entropy, tenant_id: str, queue: str, children: Sequence[str]) -> list[NewTask]:
-    """Return a call that revokes `children`, the tasks that depend on an ended one, or nothing if there are none."""
-    return _own_call(REVOKE_CHILDREN, entropy, tenant_id, queue, children)
+def revoking(entropy: Entropy, tenant_id: str, queue: str, children: Sequence[str], *, like: str = "") -> list[NewTask]:
+    """Return a call that revokes `children`, the tasks that depend on an ended one, or nothing if there are none.
+
+    If the task with the id `like` was terminated, or stopped without its undos, then so are they.
+    """
+    stopped = [STOPPED_TASK + like] if like and children else []
+    return _own_call(REVOKE_CHILDREN, entropy, tenant_id, queue, [*children, *stopped])
 
 
 def _own_call(name: str, entropy: Entropy, tenant_id: str, queue: str, task_ids: Sequence[str]) -> list[NewTask]:

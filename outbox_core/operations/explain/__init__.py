@@ -78,6 +78,7 @@ _AUDITED = {
     AUDIT_CALLED_AGAIN: "called again",
     REPAIRED: "made again",
 }
+_WITHOUT_UNDO = " without undo"
 _RESTARTED = "replayed from the"
 _BATCHES_EACH = 10
 """Average batches read per sequence number. An event is drained again if the cursor is rewound."""
@@ -242,8 +243,12 @@ def _card_of(store: TenantStore, event: EventExplanation) -> Card | None:
 
 
 def _with_restarts(effect: EffectSummary, audited: Sequence[OperatorAction]) -> EffectSummary:
-    """Say from which step each retry began. Only the audit log records that."""
-    restarts = {action.operation: action for action in audited if action.what.startswith(_RESTARTED)}
+    """Say from which step each retry began, and which stop skipped the undos. Only the audit log records that."""
+    restarts = {
+        action.operation: action
+        for action in audited
+        if action.what.startswith(_RESTARTED) or action.what.endswith(_WITHOUT_UNDO)
+    }
     return replace(effect, asked=tuple(restarts.get(action.operation, action) for action in effect.asked))
 
 
@@ -255,6 +260,8 @@ def _operator_action(record: AuditRecord) -> OperatorAction:
         what = f"{_RESTARTED} step {step!r}"
     elif record.detail.get("accept_changes"):
         what = ACCEPTED
+    elif record.detail.get("without_undo"):
+        what += _WITHOUT_UNDO
     return OperatorAction(
         what=what, at=record.at, by=record.by, why=record.why, operation=str(record.detail.get("operation", ""))
     )

@@ -129,7 +129,7 @@ class TaskChanger:
         self._store = store
         self._runtime = runtime
         self._action = action
-        self._request = request
+        self._request = replace(request, terminate=action is TaskAction.TERMINATE)
         self._terminated: set[str] = set()
 
     def change(self, rows: Sequence[StoredEffect]) -> SettleReport:
@@ -206,7 +206,9 @@ class TaskChanger:
                 stopped.calls.extend(undoing.start_if_due(task, queue, self._calls_after(task, queue)))
             elif task.effect_id in terminated:
                 queue = _consumed_queue(task, workers)
-                stopped.calls.extend(revoking(entropy, tenant.tenant_id, queue, task.dependent_tasks))
+                stopped.calls.extend(
+                    revoking(entropy, tenant.tenant_id, queue, task.dependent_tasks, like=task.task_id)
+                )
             else:
                 continue
             stopped.dependents.extend(task.dependent_tasks)
@@ -220,20 +222,18 @@ class TaskChanger:
     def _follow_up(self, tenant: TenantStore, rows: Sequence[StoredEffect], stopped: _Stopped) -> None:
         """After the commit, revoke the dependent tasks and announce the stored calls."""
         self._terminated |= stopped.terminated
-        if self._action is TaskAction.TERMINATE:
-            ended = [row for row in rows if row.effect_id in stopped.cancelled]
-            self._revoke(tenant, [task_id for row in ended for task_id in row.replaced_by], terminate=True)
-        self._revoke(tenant, stopped.dependents, terminate=False)
+        self._revoke(tenant, stopped.dependents)
         for name in {call.queue for call in stopped.calls}:
             hint_queue(self._runtime.hints, tenant.tenant_id, name)
         signalled = [row for row in rows if row.effect_id in stopped.cancelled and row.has_received]
         if signalled:
             report_unread_signals(tenant, [row.task_id for row in signalled])
 
-    def _revoke(self, tenant: TenantStore, task_ids: Sequence[str], *, terminate: bool) -> None:
+    def _revoke(self, tenant: TenantStore, task_ids: Sequence[str]) -> None:
         """A stored call revokes them too, in case this process ends first."""
         if task_ids:
-            revoke = partial(revoke_tasks, self._store, self._runtime, task_ids, tenant.tenant_id, terminate=terminate)
+            how = {"terminate": self._request.terminate, "without_undo": self._request.without_undo}
+            revoke = partial(revoke_tasks, self._store, self._runtime, task_ids, tenant.tenant_id, **how)
             with_retries(self._runtime, revoke)
 
     def _calls_after(self, row: StoredEffect, queue: str) -> list[NewTask]:
@@ -260,19 +260,17 @@ def _consumed_queue(row: StoredEffect, workers: Sequence[Worker]) -> str:
     return queues[0] if queues else own
 
 
-def _results_by_queue(rows: Sequence[StoredEffect], workers: Sequence[Worker]) -> dict[str, list[list[str]]]:
+def _results_by_queue(rows: Sequence[StoredEffect], workers: Sequence[Worker]) -> dict[str, list[list[str | None]]]:
     """Each service has its own result backend."""
     by_queue = defaultdict(list)
-    for row in filter(_has_result, rows):
-        by_queue[_consumed_queue(row, workers)].append(_result_of(row))
+    for row in rows:
+        if row.is_task or row.is_match:
+            by_queue[_consumed_queue(row, workers)].append(_result_of(row))
     return by_queue
 
 
-def _has_result(row: StoredEffect) -> bool:
-    return (row.is_task or row.is_match) and not read_message(row.message).get("ignore_result")
-
-
-def _result_of(row: StoredEffect) -> list[str]:
-    """Return what a result backend needs: the task's id and name, and the caller's queue for `rpc`."""
-    reply_to = stored_text(read_message(row.message), "reply_to")
+def _result_of(row: StoredEffect) -> list[str | None]:
+    """Return the task's id and name, and the caller's queue for `rpc`, or None if its result is ignored."""
+    call = read_message(row.message)
+    reply_to = None if call.get("ignore_result") else stored_text(call, "reply_to")
     return [row.task_id, row.name, reply_to]

@@ -177,6 +177,7 @@ class TaskQuery:
         to: str | None = None,
         new_id: str | None = None,
         accept_changes: bool = False,
+        without_undo: bool = False,
         with_calls: bool = False,
         without_postgres: bool = False,
         dry_run: bool = False,
@@ -188,6 +189,7 @@ class TaskQuery:
 
         "retry" retries failed tasks, and "run" makes scheduled and retrying ones due. "cancel" ends tasks that are not
         running, including failed ones if they were selected by id or state. "terminate" also stops running tasks.
+        With `without_undo`, both skip the undos of these tasks and of the tasks that they wait for.
         "move" moves them `to` another queue. "erase" removes the data of ended tasks, and refuses unfinished ones.
 
         "erase" lists what it leaves in the report's `remains`. `with_calls` also erases the tasks that these have
@@ -214,6 +216,7 @@ class TaskQuery:
         wanted = require_action(action)
         request = operator_request(by, why, self._runtime.entropy.token())
         request = _with_restart(with_despite(request, despite), wanted, from_start=from_start, from_step=from_step)
+        request = _with_undo_option(request, wanted, without_undo=without_undo)
         self._check_new_id(wanted, new_id)
         if accept_changes and wanted is not TaskAction.RUN:
             raise InvalidInputError('accept_changes: applies only to the action "run"')
@@ -389,6 +392,12 @@ class TaskQuery:
         if action is TaskAction.MOVE:
             return DataChanger(self._store, runtime, request, require_queue(to))
         return TaskChanger(self._store, runtime, action, request, by_filter=not self._ids)
+
+
+def _with_undo_option(request: OperatorRequest, action: TaskAction, *, without_undo: bool) -> OperatorRequest:
+    if without_undo and action not in {TaskAction.CANCEL, TaskAction.TERMINATE}:
+        raise InvalidInputError('without_undo: applies only to the actions "cancel" and "terminate"')
+    return replace(request, without_undo=without_undo)
 
 
 def _with_restart(

@@ -28,6 +28,7 @@ from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import (
     Delivered,
     Dropped,
+    DropReason,
     Failed,
     Hung,
     Postponed,
@@ -53,6 +54,7 @@ from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.failures import Failures
 from outbox_core.tasks.running.follow_ons import FollowOns
+from outbox_core.tasks.running.revocation_watch import RevocationWatch
 from outbox_core.tasks.running.run_retry import RunRetry
 from outbox_core.tasks.running.run_state import RunState
 from outbox_core.tasks.running.run_steps import RunSteps
@@ -72,6 +74,9 @@ if TYPE_CHECKING:
     from outbox_core.tasks.running.worker_state import WorkerState
     from outbox_core.tasks.task import DurableTask
 
+
+REVOKED = Dropped(DropReason.REVOKED)
+"""The outcome of a run that has returned after `is_cancelled` told it of its revocation."""
 
 _logger = logging.getLogger("outbox.run")
 
@@ -200,7 +205,7 @@ class Attempt:
                 defer()
 
     def _with_result(self, outcome: Outcome) -> Outcome:
-        if not self.stored_result:
+        if not self.stored_result or outcome == REVOKED:
             return outcome
         if isinstance(outcome, Retried):
             return replace(outcome, cause=replace(outcome.cause, result=self.stored_result))
@@ -239,6 +244,9 @@ class Attempt:
             self._state.is_replacing = False
             self.raised = error
             self._outcome = Hung() if self.run.exhausted else self._failures.outcome_of(error, self._outcome)
+            if self._check.has_seen_revocation and self._outcome == Dropped(DropReason.IGNORED):
+                self._outcome = REVOKED
+                self._follow_ons.report_late_result(self._result)
             raise
         finally:
             self._state.body_ended = True
@@ -276,7 +284,7 @@ class Attempt:
         hard, soft = time_limits(task, task.request.timelimit, self._worker.time_limits)
         if task.outbox_async:
             self._worker.lifespan.enter()
-        self._check = StopCheck(self.run.runtime.clock, hard, soft)
+        self._check = StopCheck(self.run.runtime.clock, hard, soft, self._revocation_check())
         if self.run.pool_limits:
             return self._call(body, None, None)
         if not task.transactional or hard is None:
@@ -294,6 +302,12 @@ class Attempt:
             raise
         self._state.is_settled = postponed is None
         return postponed or self._follow_ons.success()
+
+    def _revocation_check(self) -> Callable[[], bool] | None:
+        if not self.run.runtime.checks.is_0_7:
+            return None
+        is_in_test = bool(self.task.app.outbox._substitute)  # noqa: SLF001 - `OutboxTest` sets it
+        return RevocationWatch(self.run, is_in_test=is_in_test).is_revoked
 
     def succeed_in_transaction(self, request: dict[str, Any], value: object) -> Outcome:
         """Return the outcome to commit for a call of a batch. After `note_committed`, `trace` reports the success."""
@@ -334,6 +348,8 @@ class Attempt:
                     raise InvalidInputError("the task returned a coroutine; use functools.wraps in its decorator")
                 if self._retry.call is not None:  # After `retry(throw=False)`, or a caught Retry.
                     raise Retry
+                if self._check.has_seen_revocation and not self._state.is_replacing:
+                    raise Ignore("revoked")  # noqa: TRY301 - it rolls back a transaction, and the tracer stores nothing
                 self._state.body_ended = True
                 if not self._state.is_replacing:
                     self._follow_ons.call_links(self._result)
@@ -364,7 +380,8 @@ class Attempt:
         else:
             if self._steps.log is None:
                 return None
-            self._steps.log.finish(None, is_retry=self._retry.call is not None)
+            is_unfinished = self._retry.call is not None or self._check.has_seen_revocation
+            self._steps.log.finish(None, is_retry=is_unfinished)
         self._lost = self._steps.log.lost
         return self._steps.log.stopped
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -30,7 +30,8 @@ from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.engine.workflows.chord_writes import ChordKept
 from outbox_core.engine.workflows.chords import check_call
-from outbox_core.engine.workflows.ending import continuing, replacing_ids
+from outbox_core.engine.workflows.ending import continuing, follow_ons_of_revoked, replacing_ids
+from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.collecting import collected
@@ -151,6 +152,16 @@ class FollowOns:
                 signature(request.chain[-1], app=app).apply_async((result,), chain=request.chain[:-1])
             if in_stored_chord:
                 self._task.backend.on_chord_part_return(request, states.SUCCESS, result)
+
+    def report_late_result(self, result: object) -> None:
+        """Report a revoked task to its chords as failed, with the result that the undo of its caller is to get."""
+        request = self._task.request
+        run = self._run
+        if chord_mark(request.chord) is None:
+            return
+        with suppress(InvalidInputError), self.following():  # A result that cannot be stored is left out.
+            self._task.backend.on_chord_part_return(request, states.SUCCESS, result)
+        run.follow_ons[:] = follow_ons_of_revoked(run.entropy, run.effect, run.follow_ons)
 
     def success(self) -> Outcome:
         """Return the outcome of a body that has succeeded. Its calls continue the tasks that were replaced."""

@@ -35,7 +35,7 @@ from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.headers import RESULTS_OF, as_fields, tracing_headers
 from outbox_core.tasks.internals import default_options
-from outbox_core.tasks.running.attempt import Attempt
+from outbox_core.tasks.running.attempt import REVOKED, Attempt
 from outbox_core.tasks.running.batch import QUIET_TRACER, Tracers, run_batch
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.running.named import KeyGiver, report_unmarked
@@ -196,7 +196,8 @@ class Handler:
             return begun
         attempt, request = begun
         try:
-            return attempt.trace(self._tracer, request)
+            outcome = attempt.trace(self._tracer, request)
+            return self._drop(Context(request), DropReason.REVOKED) if outcome == REVOKED else outcome
         finally:
             if exchange is not None:
                 exchange.traced = attempt.traced
@@ -293,6 +294,10 @@ class Handler:
         if is_stamped or (not outline and (revoked or expired)):
             return self._drop(Context(self._with_reprs(request)), DropReason.REVOKED if revoked else DropReason.EXPIRED)
         return request
+
+    def context(self, run: ClaimedTask) -> Context:
+        """Return the call's request as the receivers of signals get it."""
+        return Context(self._with_reprs(self.request(run)))
 
     def _with_reprs(self, request: Mapping[str, Any]) -> dict[str, Any]:
         return {**argument_reprs(self.task.app, tuple(request["args"]), request["kwargs"]), **request}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.admin.operator_request import operator_request
@@ -11,6 +12,7 @@ from outbox_core.common.ids import ALL_TENANTS, Id, as_id, is_event_id, split_ke
 from outbox_core.engine.model.effect import DEFAULT_TENANT, Revoked
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.matches import may_be_call_id
+from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE
 from outbox_core.engine.run.revocations import LONGEST_TRANSACTION, applies, await_commit_or_polls
@@ -46,31 +48,51 @@ def valid_task_ids(task_ids: Iterable[Id]) -> list[str]:
 
 
 def revoke_tasks(
-    store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, *, terminate: bool = False
+    store: Store,
+    runtime: Runtime,
+    task_ids: Sequence[str],
+    tenant_id: str | None,
+    *,
+    terminate: bool = False,
+    without_undo: bool = False,
 ) -> list[Revoked]:
     """Revoke tasks of one tenant or of any, and return those that were unfinished.
 
-    `terminate` also applies to their replacements, but not to the tasks that they wait for.
+    `terminate` and `without_undo` also apply to their replacements and the tasks that they wait for, at any depth.
     """
     if not task_ids:
         return []
     revoke_unwritten(task_ids, tenant_id)
     task_ids = [*task_ids, *calls_known_as(set(task_ids), tenant_id)]
-    revoked = _revoke(store, runtime, task_ids, tenant_id, terminate=terminate)
-    seen = {(task.tenant_id, task.task_id) for task in revoked}
-    remaining = [(task, terminate) for task in revoked]
+    revoke = partial(_revoke, store, runtime, terminate=terminate, without_undo=without_undo)
+    revoked = revoke(task_ids, tenant_id)
+    remaining = [*revoked, *(_stopped_earlier(store, task_ids, tenant_id, revoked) if terminate else ())]
+    seen = {(task.tenant_id, task.task_id) for task in remaining}
     while remaining:
-        task, terminates = remaining.pop()
-        terminates = terminates and task.replaced
+        task = remaining.pop()
         if new := [task_id for task_id in task.dependents if (task.tenant_id, task_id) not in seen]:
             seen.update((task.tenant_id, task_id) for task_id in new)
-            found = _revoke(store, runtime, new, task.tenant_id, terminate=terminates)
-            remaining += [(one, terminates) for one in found]
+            found = revoke(new, task.tenant_id)
+            remaining += [*found, *(_stopped_earlier(store, new, task.tenant_id, found) if terminate else ())]
     return revoked
 
 
+def _stopped_earlier(
+    store: Store, task_ids: Sequence[str], tenant_id: str | None, revoked: Sequence[Revoked]
+) -> list[Revoked]:
+    """Return those of the tasks that an earlier stop has ended, because the tasks that they called may still run."""
+    ended = sorted(set(task_ids).difference(task.task_id for task in revoked))
+    tenants = {task.tenant_id for task in store.results.tasks(ended, tenant_id)} if ended else ()
+    return [
+        Revoked(task.tenant_id, task.task_id, task.queue, claimed=False, dependents=tuple(task.dependent_tasks))
+        for tenant in tenants
+        for task in store.tenant(tenant).effects.relatives(ended)
+        if task.outcome in CANCELLED_OUTCOMES
+    ]
+
+
 def _revoke(
-    store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, *, terminate: bool = False
+    store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, **how: bool
 ) -> list[Revoked]:
     from outbox_core.admin.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
 
@@ -81,16 +103,16 @@ def _revoke(
     tenants = store.maintenance.unfinished_tenants() if tenant_id is None else [tenant_id]
     size = max(1, _KEYS_PER_REVOKE // len(task_ids))
     groups = (store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))
-    revoked += [task for group in groups for task in group.effects.revoke(task_ids, terminate=terminate)]
+    revoked += [task for group in groups for task in group.effects.revoke(task_ids, **how)]
     others = list(set(task_ids).difference(task.task_id for task in revoked))
     _not_found.extend(others)
     if others and may_have_workers(store):
         effects = store.group(_likely_tenants(tenants) if tenant_id is None else tenants).effects
         await_commit_or_polls(effects, runtime.clock, others)
-        revoked += effects.revoke(others, terminate=terminate)
+        revoked += effects.revoke(others, **how)
     for merged in set(merged_into(store.results, others, tenant_id).values()):
         store.maintenance.remember_revoked([task_key(merged.tenant_id, merged.task_id)])
-        revoked += store.tenant(merged.tenant_id).effects.revoke([merged.task_id], terminate=terminate)
+        revoked += store.tenant(merged.tenant_id).effects.revoke([merged.task_id], **how)
     for task in revoked:
         if task.replaced:  # No worker drops it.
             tenant = store.tenant(task.tenant_id)

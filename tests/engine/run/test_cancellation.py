@@ -49,3 +49,16 @@ def test_a_thread_notices_a_termination_a_time_limit_and_a_lost_claim(deploy):
     )
     wait_until(lambda: "task_postrun" in shop.notes(lost), 60)
     assert "on_success" not in shop.notes(lost)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
+def test_a_plain_revocation_sets_is_cancelled_and_cancels_no_coroutine(deploy, pool):
+    shop = prepared(deploy(backend="outbox"), strict="0.7")
+    shop.worker("-P", pool)
+    result = started(shop, shop.checking.delay(600))
+    shop.app.outbox.revoke(result.id)
+    wait_until(lambda: shop.row(result).get("outcome") == "revoked")
+    assert (result.state, "on_success" in shop.notes(result)) == ("REVOKED", False)
+    unaware = started(shop, shop.coroutine.delay(3))
+    shop.app.outbox.revoke(unaware.id)
+    wait_until(lambda: "on_success" in shop.notes(unaware))

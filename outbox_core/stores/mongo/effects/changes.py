@@ -29,6 +29,7 @@ from outbox_core.engine.model.outcomes import CANCELLED, DISCARDED, REMATCHED, T
 from outbox_core.engine.model.states import State
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, effect_document
+from outbox_core.engine.store.relatives import stop_marks
 from outbox_core.engine.store.transitions_codec import NOW, despite_update, edge_filter, edge_update, revoke_update
 from outbox_core.engine.workflows.paths_codec import WITH_OPEN_WAIT
 from outbox_core.engine.workflows.steps import FailedSteps
@@ -94,6 +95,8 @@ class AuditedChange:
             restart["despite"] = ", ".join(self.request.despite)[:MAX_DETAIL_CHARS]
         if self.request.accept_changes:
             restart["accept_changes"] = 1
+        if self.request.without_undo:
+            restart["without_undo"] = 1
         return {**_settled_detail(effect), **self.extra_detail, **restart, "operation": self.request.operation}
 
 
@@ -218,6 +221,7 @@ class Changes(EffectCollections):
             return already_settled
         query = {**edge_filter(change.edge, self._tenant, ids_of(effects)), **change.only}
         update = edge_update(change.edge, change.transition_values())
+        update += stop_marks(terminate=change.request.terminate, without_undo=change.request.without_undo)
         with translated():
             result = collection.update_many(query, update, hint=BY_ID, session=session)
         records = [
