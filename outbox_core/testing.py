@@ -23,6 +23,7 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import LIVE, State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
 from outbox_core.handlers import import_from_here, load_bots
@@ -171,12 +172,15 @@ class OutboxTest:
         self.outbox.before_draining = self._declare
 
     @classmethod
-    def with_faults(cls, *, app: Any, **options: Any) -> Iterator[Self]:  # noqa: ANN401 - as OutboxTest
+    def with_faults(cls, *, app: Any, cancel: bool = False, **options: Any) -> Iterator[Self]:  # noqa: ANN401 - as OutboxTest
         """Yield a kit that runs a scenario undisturbed, and then a new kit for each fault of each step that it ran.
 
         Put the whole scenario, with its assertions, in a `with test:` block inside the loop. A step has two faults:
         it fails once, if `autoretry_for` would retry it, and the worker is lost after the step is stored. Neither takes
         any time or uses up a retry. An exception that leaves the block gets a note that names the fault.
+
+        With `cancel=True`, the call is also cancelled twice at each step or wait: before it has begun, and so that it
+        still finishes. `is_cancelled` tells the scenario. Raises AssertionError if an undo then fails.
 
         `options` are the other arguments of `OutboxTest`.
         """
@@ -184,7 +188,7 @@ class OutboxTest:
 
         if app is None:
             raise ConfigurationError("with_faults: app= must be a Celery app, because only tasks have steps")
-        for current in rounds():
+        for current in rounds(cancel=cancel):
             test = cls(app=app, **options)
             test._round = current
             yield test
@@ -194,6 +198,11 @@ class OutboxTest:
     def fault(self) -> str:
         """A description of the fault that `with_faults` injects in this kit, or "" if there is none."""
         return str(self._round.fault) if self._round and self._round.fault else ""
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether `with_faults` has cancelled a call in this kit. It is False until the tasks have run to that step."""
+        return self._round is not None and self._round.is_cancelled
 
     def __enter__(self) -> Self:
         try:
@@ -209,7 +218,7 @@ class OutboxTest:
             self._redirections.enter_context(self._clock.followed(is_explicit=self._real_clock is not None))
         if (app := self._app) is not None:
             if self._round is not None:
-                self._redirections.enter_context(self._round.applied(app.outbox_installation.tasks))
+                self._redirections.enter_context(self._round.applied(app.outbox_installation.tasks, self._read_effects))
             lifespan = app.outbox_installation.tasks.lifespan
             if self._lifespan is not None:
                 self._redirections.enter_context(lifespan.replaced(self._lifespan, app))
@@ -238,8 +247,8 @@ class OutboxTest:
 
     def __exit__(self, *exc: object) -> None:
         error = exc[1] if exc else None
-        if self.fault and isinstance(error, BaseException):
-            error.add_note(f"The fault in this test: {self.fault}")
+        if self._round and self.fault and isinstance(error, BaseException):
+            error.add_note(self._round.note)
         self._redirections.close()
 
     # Actions
@@ -286,10 +295,28 @@ class OutboxTest:
             self._round.require_entered()
         before = {one.effect_id: one.claims for one in self._stored_effects()}
         self._sql.settle_all()
+        self._continue_undos(before)
         ran = self._snapshots([one for one in self._stored_effects() if one.claims > before.get(one.effect_id, 0)])
         if self._app is not None and any(one.waits for one in ran):
             self._app.outbox_installation.tasks.lifespan.raise_if_failed()
         return ran
+
+    def _continue_undos(self, claims: Mapping[str, int]) -> None:
+        """Run the undos that wait for called tasks, if other calls have run since they had these `claims`.
+
+        Such an undo checks again after a delay, for which a test should not have to move the clock.
+        """
+        while True:
+            effects = self._read_effects()
+            waiting = [one for one in effects if _awaits_called_tasks(one)]
+            others = [one for one in effects if not _awaits_called_tasks(one)]
+            if not waiting or all(one.claims == claims.get(one.effect_id, 0) for one in others):
+                return
+            claims = {one.effect_id: one.claims for one in effects}
+            for undo in waiting:
+                query = self.outbox.find_tasks(undo.task_id, tenant=undo.tenant_id)
+                query.change("run", by="test", why="the tasks that it waits for may have ended")
+            self._sql.settle_all()
 
     def run_to_the_end(self, within: Duration = timedelta(days=2)) -> list[Ran]:
         """Run calls and advance the clock until none is waiting. Returns the calls that were attempted.
@@ -461,8 +488,11 @@ class OutboxTest:
         return self._snapshots(self._stored_effects())
 
     def _stored_effects(self) -> list[StoredEffect]:
-        """Return the stored effects. They need no copies, because a write replaces a document."""
         self._sql.collect()
+        return self._read_effects()
+
+    def _read_effects(self) -> list[StoredEffect]:
+        """Return the stored effects. They need no copies, because a write replaces a document."""
         storage = self.outbox.twin.storage
         with storage.lock:
             effects = list(map(StoredEffect, storage.documents("trigger_effects").values()))
@@ -513,6 +543,10 @@ def _duration(given: Duration, name: str) -> timedelta:
 
 def _is_held(effect: StoredEffect) -> bool:
     return bool(effect.is_suspended and effect.open_wait and effect.open_wait.held_at)
+
+
+def _awaits_called_tasks(effect: StoredEffect) -> bool:
+    return effect.name == UNDO and effect.state == State.PENDING and not effect.steps
 
 
 def _due(effect: StoredEffect) -> datetime | None:

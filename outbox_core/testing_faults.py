@@ -1,4 +1,4 @@
-"""The faults of `OutboxTest.with_faults`. To add a kind of fault, add it to `_KINDS`."""
+"""The faults of `OutboxTest.with_faults`. To add a kind of fault, add it to `_KINDS` or `_CANCELLATIONS`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, cast
 from celery.exceptions import TaskPredicate
 
 from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.model.states import State
+from outbox_core.engine.workflows.steps import StepKind
+from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.errors import OutboxWarning, RetryLater
 from outbox_core.tasks.running.attempt import Attempt
 from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments
@@ -23,7 +26,8 @@ from outbox_core.tasks.steps.log import WAITS
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from outbox_core.engine.workflows.steps import StepKind, StoredStep
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.worker_state import WorkerState
     from outbox_core.tasks.task import DurableTask
@@ -32,12 +36,14 @@ _MESSAGE = "OutboxTest.with_faults has failed this step"
 
 
 class _Moment(Enum):
+    BEFORE_STEP = auto()
     BEFORE_FUNCTION = auto()
     AFTER_STORING = auto()
+    AFTER_STEP = auto()
 
 
 class _DisturbedSteps(CheckedStepLog):
-    """Offers each step that has a function to the round. A wait gets no fault, because it ends the run anyway."""
+    """Offers each step to the round. A wait has no function and ends the run anyway, so it is only cancelled."""
 
     round: Round
     failed_step = ""
@@ -55,11 +61,14 @@ class _DisturbedSteps(CheckedStepLog):
         self, name: str, number: int, kind: StepKind, arguments: Arguments = NO_ARGUMENTS
     ) -> Iterator[StoredStep]:
         with super().entered(name, number, kind, arguments) as step:
+            if not self.is_stored(step):
+                self.round.reach(_Moment.BEFORE_STEP, self, step)
             yield step
             if kind not in WAITS and not step.has_result:
                 self.round.reach(_Moment.AFTER_STORING, self, step)
+            self.round.reach(_Moment.AFTER_STEP, self, step)
 
-    def can_be_retried(self) -> bool:
+    def can_be_retried(self, _step: StoredStep) -> bool:
         """Return whether the task would be retried after an error. Otherwise, even a correct task would fail."""
         return self.has_retries_left and _retried_error(self.task) is not None
 
@@ -74,6 +83,40 @@ class _DisturbedSteps(CheckedStepLog):
         _refund_start(self.task, self.run)
         self._leave_worker()
 
+    def can_be_cancelled(self, _step: StoredStep) -> bool:
+        """Return whether the task works for a call that has not been stopped, and is not an undo."""
+        call = self._outermost_call()
+        return call.name != UNDO and not call.is_revoked
+
+    def can_finish_cancelled(self, step: StoredStep) -> bool:
+        """Return whether a step would finish after a cancellation. A transaction would abort, and a wait would end."""
+        return step.kind is StepKind.RUN and self.can_be_cancelled(step)
+
+    def must_finish_first(self, step: StoredStep) -> bool:
+        """Return whether a cancelled call has the step's result only if the step has ended by then."""
+        return step.kind is not StepKind.RUN and self.can_be_cancelled(step)
+
+    def cancel(self, _step: StoredStep) -> None:
+        """Revoke the outermost call, and with it the tasks that it waits for."""
+        call = self._outermost_call()
+        self.task.app.outbox.revoke(call.task_id, tenant=call.tenant_id)
+        self.round.is_cancelled = True
+
+    def cancel_between_steps(self, step: StoredStep) -> NoReturn:
+        """Also end the run, as if its last write had found the revocation."""
+        self.record_caught()
+        self.cancel(step)
+        self._leave_worker()
+
+    def _outermost_call(self) -> StoredEffect:
+        """Return the call that waits for this task, directly or through others, or else the task's own call."""
+        effects = self.round.effects()
+        callers = {(one.tenant_id, task_id): one for one in effects for task_id in one.dependent_tasks}
+        call = next(one for one in effects if one.effect_id == self.run.effect.effect_id)
+        while caller := callers.pop((call.tenant_id, call.task_id), None):
+            call = caller
+        return call
+
 
 @dataclass(frozen=True, slots=True)
 class _Kind:
@@ -82,12 +125,32 @@ class _Kind:
 
     moment: _Moment
     inject: Callable[[_DisturbedSteps, StoredStep], None]
-    applies: Callable[[_DisturbedSteps], bool] = lambda _steps: True
+    applies: Callable[[_DisturbedSteps, StoredStep], bool] = lambda _steps, _step: True
 
 
 _KINDS = (
     _Kind("fails once", _Moment.BEFORE_FUNCTION, _DisturbedSteps.fail, _DisturbedSteps.can_be_retried),
     _Kind("is stored, and then the worker is lost", _Moment.AFTER_STORING, _DisturbedSteps.lose_worker),
+)
+_CANCELLATIONS = (
+    _Kind(
+        "has not begun when the call is cancelled",
+        _Moment.BEFORE_STEP,
+        _DisturbedSteps.cancel_between_steps,
+        _DisturbedSteps.can_be_cancelled,
+    ),
+    _Kind(
+        "is running when the call is cancelled",
+        _Moment.BEFORE_FUNCTION,
+        _DisturbedSteps.cancel,
+        _DisturbedSteps.can_finish_cancelled,
+    ),
+    _Kind(
+        "has just ended when the call is cancelled",
+        _Moment.AFTER_STEP,
+        _DisturbedSteps.cancel_between_steps,
+        _DisturbedSteps.must_finish_first,
+    ),
 )
 
 
@@ -106,10 +169,15 @@ class Fault:
 class Round:
     """One run of a scenario. It injects the fault at `position` among the `known` ones, or else none."""
 
-    def __init__(self, known: Sequence[Fault] = (), position: int | None = None) -> None:
+    effects: Callable[[], Sequence[StoredEffect]]
+    """Reads the kit's calls. It is set while the round is applied."""
+
+    def __init__(self, kinds: Sequence[_Kind], known: Sequence[Fault] = (), position: int | None = None) -> None:
         self.fault = None if position is None else known[position]
         self.possible: dict[Fault, None] = {}
         """The faults that the scenario has given an opportunity for, in that order."""
+        self.is_cancelled = False
+        self._kinds = kinds
         self._known = known
         self._position = position
         self._is_injected = False
@@ -117,8 +185,9 @@ class Round:
         self._lock = threading.Lock()
 
     @contextmanager
-    def applied(self, worker: WorkerState) -> Iterator[None]:
+    def applied(self, worker: WorkerState, effects: Callable[[], Sequence[StoredEffect]]) -> Iterator[None]:
         """Disturb the tasks that run in the block."""
+        self.effects = effects
         self._is_entered = True
         earlier = worker.new_attempt
         worker.new_attempt = partial(_DisturbedAttempt, self)
@@ -135,14 +204,33 @@ class Round:
     def finish(self) -> None:
         """Report a scenario that has not tested what this round is for."""
         self.require_entered()
+        if self.is_cancelled:
+            self._require_no_failed_undo()
         if self.fault is not None and not self._is_injected:
             message = f"with_faults: this fault was not reached: {self.fault}; reset the test's state inside the loop"
             warnings.warn(message, OutboxWarning, stacklevel=3)
 
+    def _require_no_failed_undo(self) -> None:
+        """A scenario cannot see that an undo has failed on None, because there was then nothing to undo."""
+        effects = self.effects()
+        undo_ids = {task_id for one in effects if one.name == UNDO for task_id in _called_ids(one)}
+        for one in effects:
+            is_undo = one.task_id in undo_ids
+            has_failed = one.state == State.FAILED and (is_undo or one.name == UNDO)
+            is_retrying = is_undo and one.is_unfinished and bool(one.last_error)
+            if has_failed or is_retrying:
+                raise AssertionError(f"with_faults: the undo {one.name} has failed: {one.last_error}\n{self.note}")
+
+    @property
+    def note(self) -> str:
+        """The line that is added to the error of a scenario."""
+        return f"The fault in this test: {self.fault}"
+
     def reach(self, moment: _Moment, steps: _DisturbedSteps, step: StoredStep) -> None:
         """Note the faults that are possible here, and inject this round's if it is one of them."""
-        for kind in _KINDS:
-            if kind.moment is moment and kind.applies(steps) and self._take(Fault(kind, steps.task.name, step.label)):
+        for kind in self._kinds:
+            is_possible = kind.moment is moment and not self._is_injected and kind.applies(steps, step)
+            if is_possible and self._take(Fault(kind, steps.task.name, step.label)):
                 kind.inject(steps, step)
 
     def _take(self, fault: Fault) -> bool:
@@ -159,13 +247,14 @@ class Round:
             return True
 
 
-def rounds() -> Iterator[Round]:
+def rounds(*, cancel: bool) -> Iterator[Round]:
     """Yield an undisturbed round, and then one for each fault that was possible in it."""
-    undisturbed = Round()
+    kinds = (*_KINDS, *_CANCELLATIONS) if cancel else _KINDS
+    undisturbed = Round(kinds)
     yield undisturbed
     known = list(undisturbed.possible)
     for position in range(len(known)):
-        yield Round(known, position)
+        yield Round(kinds, known, position)
 
 
 class _DisturbedAttempt(Attempt):
@@ -196,6 +285,10 @@ class _DisturbedAttempt(Attempt):
         if steps is None or error is None or not steps.failed_step:
             return False
         return steps.step_that_raised(error) == steps.failed_step
+
+
+def _called_ids(caller: StoredEffect) -> list[str]:
+    return [task_id for step in caller.steps.values() for task_id in step.children]
 
 
 def _refund_start(task: DurableTask, run: ClaimedTask) -> None:
