@@ -52,6 +52,7 @@ nav:
       - how-to/canvas.md
       - how-to/steps.md
       - how-to/workflow-rules.md
+      - how-to/cancel.md
       - how-to/flow-control.md
       - how-to/periodic.md
   - Events:

@@ -16,8 +16,10 @@ from unittest import mock
 from bson import ObjectId
 from celery import Celery
 from pymongo import AsyncMongoClient, MongoClient
+from pymongo.errors import PyMongoError
 
 from outbox_core import DurableTask, OutboxTransaction, StepTimeoutError, install
+from outbox_core.tasks.steps.api import Steps
 from outbox_core.testing import OutboxTest
 from tests.manual.programs import programs_of
 
@@ -259,6 +261,138 @@ def payout(code):
 def own_test(code):
     run_with_app(code.replace("OutboxTest.with_faults(app=app)", "rounds()"), rounds=rounds)
     shop.test_an_order_is_charged_and_shipped_once()
+
+
+CANCEL_GUIDE = "docs/how-to/cancel.md"
+
+
+def in_cancel_guide(text):
+    (code,) = [code for code in programs_of(CANCEL_GUIDE) if text in code]
+    return code
+
+
+def run_rendering(code):
+    """Run a program with the functions of a provider of machines, and return the rented machines by their labels."""
+    machines = {}
+
+    def rent_machine(label, key):
+        assert key
+        machines[label] = f"machine-{label}"
+        return machines[label]
+
+    def find_machine(label):
+        return machines.get(label)
+
+    names = {
+        "rent_machine": rent_machine,
+        "find_machine": find_machine,
+        "return_machine": lambda machine: machines.pop(int(machine.removeprefix("machine-")), None),
+        "start_render": str,
+        "publish": str,
+    }
+    run_with_app(code, machines=machines, **names)
+    return machines
+
+
+def fails(check):
+    try:
+        check()
+    except AssertionError:
+        return True
+    return False
+
+
+@scenario(CANCEL_GUIDE, "render")
+def rendering(code):
+    machines = run_rendering(code)
+    run(in_cancel_guide("def test_").replace("OutboxTest.with_faults(app=app, ", "rounds("), rounds=rounds)
+    shop.test_no_machine_stays_rented()
+
+    for test in rounds():
+        with test:
+            result = shop.render.delay(17)
+            test.run_for("7h")
+            assert (type(result.result), machines) == (StepTimeoutError, {})
+
+    with mock.patch.object(shop.release, "run", lambda machine, _video_id: shop.return_machine(machine)):
+        assert fails(shop.test_no_machine_stays_rented)
+    with mock.patch.multiple(Steps, add_undo=mock.DEFAULT, drop_undo=mock.DEFAULT):
+        assert fails(shop.test_no_machine_stays_rented)
+
+
+@scenario(CANCEL_GUIDE, "preview")
+def deadlines(code):
+    machines = run_rendering(in_cancel_guide("def render"))
+    apologies = []
+    run(code, send_apology=lambda video_id: apologies.append((video_id, dict(machines))))
+    for test in rounds(cancel=True):
+        with test:
+            apologies.clear()
+            result = shop.preview.delay(17)
+            test.run_for("29m")
+            assert not apologies
+            test.run_for("2m")
+            assert not machines
+            assert test.is_cancelled or (result.state, apologies) == ("SUCCESS", [(17, {})])
+
+    with OutboxTest(app=shop.app) as test:
+        run(in_cancel_guide("render.apply_async"))
+        test.advance("3h")
+        test.run_for("299m")
+        assert machines
+        test.run_for("2m")
+        assert (shop.render.AsyncResult("render-17").state, machines) == ("REVOKED", {})
+
+
+@scenario(CANCEL_GUIDE, "checkout")
+def retryable(code):
+    warehouse = Warehouse()
+    run_with_app(code, **warehouse.names())
+
+    @shop.app.task(name="shop.refund")
+    def refund(order_id):
+        warehouse.refund(order_id)
+
+    shop.refund = refund
+    for action, last_line in (("retry", "shipped 18"), ("cancel", "refunded 18")):
+        for test in rounds():
+            with test:
+                warehouse.lines.clear()
+                warehouse.errors = [OutOfStockError]
+                result = shop.checkout.delay(18)
+                test.drain_and_run_all()
+                assert (result.state, warehouse.lines) == ("FAILURE", ["charged 18"])
+                shop.outbox.find_tasks(result.id).change(action, by="test", why="test")
+                test.drain_and_run_all()
+                assert warehouse.lines == ["charged 18", last_line]
+
+
+@scenario(CANCEL_GUIDE, "answer")
+def tokens(code):
+    streamed = []
+
+    def stream_completion(prompt):
+        for tokens_so_far in (100, 200, 300):
+            streamed.append(tokens_so_far)
+            yield "word ", tokens_so_far
+            if prompt == "breaks":
+                raise OSError(prompt)
+
+    with MongoClient(os.environ["OUTBOX_MONGO_URL"]) as client:
+        collections = {name: client["billing"][name] for name in ("usage", "invoices")}
+        run_with_app(code, stream_completion=stream_completion, PyMongoError=PyMongoError, **collections)
+        for prompt, state in (("works", "SUCCESS"), ("breaks", "FAILURE")):
+            for test in rounds(cancel=True):
+                with test:
+                    streamed.clear()
+                    result = shop.answer.delay(prompt)
+                    test.drain_and_run_all()
+                    assert test.is_cancelled or result.state == state
+                    billed = [one["tokens"] for one in collections["invoices"].find({"_id": result.id})]
+                    assert billed == streamed[-1:]
+                    for collection in collections.values():
+                        collection.delete_many({})
+        client.drop_database("billing")
 
 
 def send_receipt(_order_id): ...

@@ -21,7 +21,7 @@ IN_DJANGO = {
 }
 """The example's own tests use `with_faults`, and tests/django/test_whole_service.py runs them."""
 
-WITH_MONGODB = "docs/how-to/transactions.md"
+WITH_MONGODB = {("docs/how-to/transactions.md", "fulfil"), ("docs/how-to/cancel.md", "answer")}
 
 
 def test_each_program_selects_the_newest_checks():
@@ -57,7 +57,7 @@ def cases(*, with_mongodb):
     chosen = [
         (path, position, function)
         for path, position, function in WORKFLOWS
-        if (path, function) not in IN_DJANGO and (path == WITH_MONGODB) == with_mongodb
+        if (path, function) not in IN_DJANGO and ((path, function) in WITH_MONGODB) == with_mongodb
     ]
     return pytest.mark.parametrize(("path", "position", "function"), chosen)
 
