@@ -9,6 +9,8 @@ from celery.exceptions import Ignore, TaskRevokedError
 from outbox_core import InvalidInputError, OutboxWarning
 from tests.tasks.steps.releases import OPERATOR, Service
 
+pytestmark = pytest.mark.promise("T32")
+
 
 class DeclinedError(Exception):
     pass
