@@ -230,6 +230,7 @@ class SettleReport:
     for retried events. Failures from `until` onwards were skipped. `ended` is False if the process was interrupted;
     repeat the call to continue. `warnings` describes what else needs attention, and `remains` lists what an erasure
     has left. `needs_despite` has the steps that a retry must name in `despite` for the tasks that it has refused.
+    In the dry run of a cancellation or termination, `undos` describes the undos that it would run.
     """
 
     settled: int = 0
@@ -242,6 +243,7 @@ class SettleReport:
     warnings: tuple[str, ...] = ()
     remains: Remains = field(default_factory=Remains)
     needs_despite: tuple[str, ...] = ()
+    undos: tuple[str, ...] = ()
 
     @property
     def seen(self) -> int:
@@ -261,6 +263,7 @@ class SettleReport:
             warnings=tuple(dict.fromkeys(self.warnings + other.warnings)),
             remains=other.remains or self.remains,
             needs_despite=tuple(dict.fromkeys(self.needs_despite + other.needs_despite))[:MAX_REPORTED_FAILURES],
+            undos=self.undos + other.undos,
         )
 
 

@@ -53,6 +53,14 @@ def say_warnings(report: SettleReport) -> None:
         say(warning)
 
 
+def say_undos(report: SettleReport) -> None:
+    """Print the undos that a cancellation or termination will run."""
+    if report.undos:
+        say("these undos will run, unless you add --without-undo:")
+    for line in report.undos:
+        say(f"  {line}")
+
+
 def say_what_remains(report: SettleReport, label: Callable[[str], str]) -> None:
     """Print a report's failures, and how to continue if the command was stopped."""
     for key, reason in report.failures.items():

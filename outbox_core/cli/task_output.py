@@ -203,6 +203,7 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         ("call", f"{task.name}({detail.arguments})"),
         ("state", detail.status),
         *(("because", reason) for reason in detail.reasons),
+        ("undo", detail.undo_status),
         ("raised at", "" if task.error_at == UNKNOWN_PLACE else task.error_at),
         ("progress", task.progress),
         ("result", detail.result),
@@ -212,6 +213,7 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         ("queue", task.queue or default_queue),
         ("tenant", "" if task.tenant_id == DEFAULT_TENANT else task.tenant_id),
         ("called", _moment(task.created_at, detail.now)),
+        ("deadline", _moment(task.deadline, detail.now)),
         *(("operator", action_text(action)) for action in explanation.asked),
     ]
     print_table(("", ""), ((name, value) for name, value in fields if value))
@@ -242,7 +244,10 @@ def _took(run: AttemptSummary, now: datetime) -> str:
 
 
 def _moment(at: datetime | None, now: datetime) -> str:
-    return "" if at is None else f"{span(now - at)} ago, at {at:%Y-%m-%d %H:%M:%SZ}"
+    if at is None:
+        return ""
+    distance = f"in {span(at - now)}" if at > now else f"{span(now - at)} ago"
+    return f"{distance}, at {at:%Y-%m-%d %H:%M:%SZ}"
 
 
 def print_workflow(workflow: WorkflowView, task_id: str, *, first: bool) -> None:

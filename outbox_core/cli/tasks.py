@@ -123,7 +123,7 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
       "created_at", "due_at", "started_at", "finished_at", "run_time",
       "error_class", "error_at", "waits_for", "root_id", "batch_id",
       "batch_size", "kind", "subscription", "event_id", "suspended_at",
-      "error_step", "held_at"}],
+      "error_step", "held_at", "undone", "deadline"}],
       "next_after": CURSOR or null, "looked": N, "stopped_early": BOOL}
     "run_time" is in seconds, and "queue" is "" for the default queue.
     """  # noqa: D301 - click's no-wrap marker
@@ -193,7 +193,8 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
     \b
     JSON: {"detail": {"task", "now", "status", "reasons", "arguments",
       "indented_arguments", "result", "traceback", "log", "skipped_wait",
-      "patches", "explanation"} or null,
+      "patches", "explanation", "undo_status", "undos": [{"step", "name",
+      "state", "on_failure", "note", "task_id"}]} or null,
       "workflow": {"tenant_id", "root_id", "now", "nodes", "more"} or null}
     """  # noqa: D301 - click's no-wrap marker
     detail = None

@@ -29,6 +29,8 @@ def _node_lines(node: Node, asked_id: str) -> list[str]:
     indent = "  " * min(node.depth, _MAX_DEPTH)
     margin = " " * _STATE_WIDTH + indent + "  "
     name = _one_line(f"{node.step} (step.call)" if node.step else node.name) or "(unknown)"
+    if node.undo_of:
+        name = _one_line(f"undo of {node.undo_of!r}: {node.name}")
     shown_id = _one_line(node.id) if node.has_id else "(no id yet)"
     start = f"{node.label:<{_STATE_WIDTH}}{indent}"
     column = _WIDTH - max(len(shown_id), 36)
@@ -42,7 +44,8 @@ def _node_lines(node: Node, asked_id: str) -> list[str]:
         marks.append("the rest waits for this" if node.on_time else "STUCK: the rest waits for this")
     if marks:
         lines += _wrapped(f"^ {'; '.join(marks)}", margin)
-    for remark in (node.note, _remark(node.task) if node.task else ""):
+    remarks = (node.note, _remark(node.task) if node.task else "")
+    for remark in reversed(remarks) if node.undo_of else remarks:  # An undo's error precedes the advice.
         lines += _wrapped(remark, margin)
     return lines
 

@@ -261,6 +261,8 @@ class ActionPage(Page):
         options = {"rate": require_rate(self.number("rate", DEFAULT_RATE)), **self.filters("as_of")}
         if verb == "retry":
             options |= {"from_start": bool(self.given("from_start")), "from_step": self.given("from_step") or None}
+        if self.given("without_undo"):
+            options["without_undo"] = True
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = change(**request, **options, progress=partial(setattr, job, "report"), stopping=job.stopping)

@@ -101,11 +101,13 @@ class Tree:
         return [Row(kind="folded", depth=depth, node=node, count=sum(node.counts.values()))] if node.is_folded else []
 
     def _task_rows(self, task: Node, depth: int) -> list[Row]:
-        """Return a task's steps in their own order, with its other calls and the actions placed among them by time."""
+        """Return a task's steps in order, with its other calls and the actions among them by time, then its undos."""
         steps = self._steps.get(task.id, ())
         labels = {step.label for step in steps}
         calls = {child.step: child for child in self._children[task.id] if child.step in labels}
         others = [child for child in self._children[task.id] if calls.get(child.step) is not child]
+        undos = [child for child in others if child.undo_of]
+        others = [child for child in others if not child.undo_of]
         shown = self._shown_steps(task, steps, calls)
         left_out = len(steps) - len(shown)
         rows = [Row(kind="earlier", depth=depth, node=task, count=left_out)] if left_out else []
@@ -116,7 +118,8 @@ class Tree:
         ]
         for _time, some in merge(step_rows, self._called_rows(others, depth), action_rows, key=itemgetter(0)):
             rows += some
-        return [*rows, *self._folded_rows(task, depth)]
+        undo_rows = [row for undo in undos for row in self._node_rows(undo, depth)]
+        return [*rows, *self._folded_rows(task, depth), *undo_rows]
 
     def _shown_steps(self, task: Node, steps: Sequence[Step], calls: Mapping[str, Node]) -> list[Step]:
         """Return the last steps, and the earlier ones that are open or lead to the task that the page is about."""

@@ -36,6 +36,7 @@ def for_display(document: Mapping[str, Any]) -> Mapping[str, Any]:
             shown[field] = _HIDDEN
     if isinstance(document.get("set_aside"), list):
         shown["set_aside"] = [_entry(entry, secrets, hidden=hidden) for entry in document["set_aside"]]
+    shown |= _undo_fields(document, secrets, hidden=hidden)
     for field in document.keys() & {"run", "history"}:
         shown[field] = redact_value(document[field])
     if isinstance(history := shown.get("history"), list):
@@ -143,6 +144,28 @@ def _entry(entry: object, secrets: list[str], *, hidden: bool) -> object:
         shown["value"] = _HIDDEN if hidden else without_values(_value(entry), secrets)
     if "error" in entry:
         shown["error"] = ": ".join(read_error(entry["error"], secrets))
+    return shown
+
+
+def _undo_fields(document: Mapping[str, Any], secrets: list[str], *, hidden: bool) -> dict[str, object]:
+    """Return those of `undos` and `undo_reports` that a task has. The reports only repeat its error."""
+    shown: dict[str, object] = dict.fromkeys(document.keys() & {"undos", "undo_reports"}, _HIDDEN)
+    if isinstance(undos := document.get("undos"), Mapping):
+        shown["undos"] = {position: _undo(undo, secrets, hidden=hidden) for position, undo in undos.items()}
+    return shown
+
+
+def _undo(undo: object, secrets: list[str], *, hidden: bool) -> object:
+    """Return an undo. Its signature is shown like those of later tasks, and its result like a step's."""
+    if not isinstance(undo, Mapping):
+        return _HIDDEN
+    shown = dict(undo)
+    if "signature" in undo:
+        signature = redact_value(_without_arguments(read_message(undo["signature"])))
+        shown["signature"] = _HIDDEN if hidden else without_values(json_text(signature), secrets)
+    if "result" in undo:
+        result = _value({"name": undo.get("name"), "value": undo["result"]})
+        shown["result"] = _HIDDEN if hidden else without_values(result, secrets)
     return shown
 
 

@@ -54,6 +54,9 @@ def hidden_in_task(effect: StoredEffect) -> list[str]:
     for step in effect.steps.values():
         if step.value:
             hidden += hidden_in_step(step.name, step.value)
+    for undo in effect.undos:
+        if result := undo.document.get("result"):
+            hidden += hidden_in_step(undo.name, result)
     return hidden
 
 

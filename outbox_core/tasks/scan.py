@@ -90,7 +90,7 @@ class TaskScan:
     step: str | None = None
     workflows: bool = False
     with_steps: bool = False
-    """Whether to leave out the tasks that have neither steps nor a failed run that had any."""
+    """Whether to leave out the tasks that have no steps, no undos and no failed run that had any."""
     open_waits: bool = False
     with_held: bool = False
     with_own: bool = False

@@ -1,5 +1,6 @@
 """The application in the manual's screenshots. As a program, it places orders for two tenants."""
 
+import sys
 import time
 
 from celery import Celery, group
@@ -54,7 +55,38 @@ def fulfil(self, order):
     return "shipped"
 
 
-if __name__ == "__main__":
+@app.task(name="shop.release_stock")
+def release_stock(_reservation, order):
+    time.sleep(0.2)
+    return f"released-{order}"
+
+
+@app.task(name="shop.refund")
+def refund(_payment, order):
+    time.sleep(0.1)
+    raise TimeoutError(f"the payment gateway did not answer for order {order}")
+
+
+@app.task(name="shop.preorder", bind=True)
+def preorder(self, order):
+    self.step.add_undo("reserve", release_stock.s(order))
+    self.step.run("reserve", time.sleep, 0.4)
+    self.step.add_undo("charge", refund.s(order))
+    self.step.call("charge", charge_card.s(order, 40))
+    self.step.wait_for("in stock")
+
+
+def cancel_preorder():
+    """Cancel a workflow that waits, and wait until its last undo has ended."""
+    preorder.apply_async((31,), task_id="preorder-31", tenant="acme")
+    wait_until(lambda: "in stock" in outbox.task("preorder-31").task.waits_for, 120, "the wait")
+    outbox.find_tasks("preorder-31").change("cancel", by="support", why="the customer has withdrawn")
+    wait_until(lambda: outbox.task("preorder-31").undos[-1].state == "succeeded", 120, "the undos")
+
+
+if __name__ == "__main__" and sys.argv[1:] == ["undo"]:
+    cancel_preorder()
+elif __name__ == "__main__":
     for order in (17, 18, 19):
         fulfil.apply_async((order,), task_id=f"fulfil-{order}", tenant="acme")
     for order in range(101, 221):

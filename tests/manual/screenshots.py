@@ -24,14 +24,17 @@ PAGES = {
 }
 """Each image's path, and a text that its page has once it is complete."""
 
+UNDO_PAGES = {"undo": ("outbox/task?id=preorder-31", "was not completely undone")}
+"""These are made last, so that the failed undo is not in the other images."""
+
 MAX_HEIGHT = 880
-OWN_HEIGHTS = {"workflow": 960}
+OWN_HEIGHTS = {"workflow": 960, "undo": 960}
 
 
-def save_pages(chromium, url):
+def save_pages(chromium, url, pages):
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium) as browser:
         page = browser.new_page(base_url=url, viewport={"width": 1_200, "height": 400})
-        for name, (path, text) in PAGES.items():
+        for name, (path, text) in pages.items():
             page.goto(path)
             expect(page.locator(".outbox")).to_contain_text(text, timeout=60_000)
             clip = {"x": 0, "y": 0, "width": 1_200, "height": OWN_HEIGHTS.get(name, MAX_HEIGHT)}
@@ -47,8 +50,10 @@ def main():
         stack = Stack(Path(folder), workers=4, app=APP)
         stack.start(before_programs=apply_schema)
         try:
-            subprocess.run([sys.executable, "-m", APP.name], env={**os.environ, **stack.client_environment}, check=True)
-            save_pages(chromium, stack.flower_url)
+            environment = {**os.environ, **stack.client_environment}
+            for arguments, pages in (((), PAGES), (("undo",), UNDO_PAGES)):
+                subprocess.run([sys.executable, "-m", APP.name, *arguments], env=environment, check=True)
+                save_pages(chromium, stack.flower_url, pages)
         finally:
             stack.stop()
 

@@ -98,7 +98,7 @@ def own_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
         yield "a worker has reserved it, and starts it when a process is free or else gives it back"
     elif effect.state == State.CLAIMED:
         yield from _running_reasons(context, effect, has_lease=is_later)
-    elif effect.state == State.FAILED:
+    elif effect.state == State.FAILED and not effect.undone_by:
         yield from _refusal_reasons(context, effect)
     elif not effect.is_unfinished:
         return
@@ -137,7 +137,7 @@ def _held_reasons(context: ExplainContext, effect: StoredEffect, wait: WaitSumma
     when = f"at {moment(due)}, in {span(due - context.now)}" if due and due > context.now else "by the next free worker"
     yield f"its code has taken another path since it began to wait, so the run was stopped; it is tried again {when}"
     yield f"to keep the wait, roll back the release, or keep the old path with `self.step.patched`; see {_GUIDE}"
-    yield f"to continue without the wait, use `{_command('run', effect, '--accept-changes')}`"
+    yield f"to continue without the wait, use `{task_command('run', effect, '--accept-changes')}`"
     yield "if a test decides whether it waits, as in `while not ready(): self.step.sleep(...)`, put the test in a step"
 
 
@@ -145,12 +145,15 @@ def _refusal_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[
     review = RetryReview(context.store, effect)
     if review.missing:
         yield f"a retry needs --despite, because {review.problem}"
-        yield f"if a retry is still safe, use `{_command('retry', effect, despite_flags(review.missing))}`"
+        yield f"if a retry is still safe, use `{task_command('retry', effect, despite_flags(review.missing))}`"
 
 
-def _command(action: str, effect: StoredEffect, options: str) -> str:
+def task_command(action: str, effect: StoredEffect, *options: str) -> str:
+    """Return the command that applies an action to a task."""
     tenant = "" if effect.tenant_id == DEFAULT_TENANT else f" --tenant {shlex.quote(effect.tenant_id)}"
-    return f"outbox tasks {action} {shlex.quote(one_line(effect.task_id))}{tenant} {options} --why REASON"
+    return " ".join(
+        (f"outbox tasks {action} {shlex.quote(one_line(effect.task_id))}{tenant}", *options, "--why REASON")
+    )
 
 
 def _step_reason(effect: StoredEffect) -> str:

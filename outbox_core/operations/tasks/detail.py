@@ -16,6 +16,7 @@ from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import call_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
+from outbox_core.operations.tasks.undos import UndoSummary, read_undos, shows_undos, undo_status
 from outbox_core.tasks.display import MAX_PAYLOAD_CHARS, hidden_in_task, hides_arguments, json_text
 from outbox_core.tasks.states import TaskState
 
@@ -41,6 +42,8 @@ class TaskDetail:
     empty if that would be too long for Flower to show in full.
 
     `skipped_wait` is a wait to which a run without `strict` did not return. `patches` has the answers of `patched`.
+
+    `undos` are in the order in which they run, and `undo_status` is one sentence about them.
     """
 
     task: StoredTask
@@ -55,6 +58,8 @@ class TaskDetail:
     indented_arguments: str = ""
     skipped_wait: str = ""
     patches: Mapping[str, bool] = field(default_factory=dict)
+    undos: Sequence[UndoSummary] = ()
+    undo_status: str = ""
 
 
 def task_detail(
@@ -70,6 +75,7 @@ def task_detail(
     progress = progress_of(store, [effect]).get(effect.effect_id, "")
     task = stored_task(effect, context.now, progress, context.only_default_queue)
     arguments, indented = argument_texts(effect)
+    undos = read_undos(store.workflows, effect.tenant_id, effect.task_id, context.now) if shows_undos(effect) else ()
     return TaskDetail(
         task=task,
         now=context.now,
@@ -83,6 +89,8 @@ def task_detail(
         explanation=explanation,
         skipped_wait=explanation.skipped_wait,
         patches=explanation.patches,
+        undos=undos,
+        undo_status=undo_status(effect, undos),
     )
 
 

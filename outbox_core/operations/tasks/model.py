@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.common.payload import stored_text
+from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.common.redaction import redact_text
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import LAUNCH, TASK
@@ -23,6 +23,12 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.engine.model.stored import StoredEffect
+
+NOT_STORED = "not stored"
+"""The state of a task whose turn has not come, or that has expired."""
+
+NEVER = "never"
+"""The state of a task that will not run, unless the task that its note names is retried."""
 
 _WAITS: Mapping[str, str] = {
     StepKind.SLEEP: "sleeps in the step",
@@ -48,6 +54,8 @@ class StoredTask:
 
     `error_step` is the step that raised `error`. `held_at` is set while a task is suspended because its run has left
     its path: it is the place that the run came to, such as "step 'pay'". `due_at` is then the time of the next try.
+
+    A task that is `undone` cannot run again, although its undos may not have ended. It is terminated at its `deadline`.
     """
 
     task_id: str
@@ -78,6 +86,8 @@ class StoredTask:
     suspended_at: datetime | None = None
     error_step: str = ""
     held_at: str = ""
+    undone: bool = False
+    deadline: datetime | None = None
 
     @property
     def batch(self) -> str:
@@ -139,6 +149,8 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
         suspended_at=_wait_start(effect) if state is TaskState.SUSPENDED else None,
         error_step=one_line(effect.error_step) if has_error else "",
         held_at=one_line(effect.open_wait.held_at) if effect.open_wait and state is TaskState.SUSPENDED else "",
+        undone=bool(effect.undone_by),
+        deadline=stored_time(effect.document, "deadline"),
     )
 
 

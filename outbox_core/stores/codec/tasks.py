@@ -168,7 +168,7 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
         excluded.append({"created_at": {"$gte": scan.called_before}, **not_matched_before})
     excluded += _in_other_steps(scan)
     if scan.with_steps:
-        excluded.append({"steps": {"$exists": False}, "done_after": {"$exists": False}})
+        excluded.append({"steps": {"$exists": False}, "done_after": {"$exists": False}, "has_undo": None})
     if scan.delayed and scan.or_open_waits:
         excluded.append({"$nor": [{"state": State.PENDING.value, "not_before": {"$gt": scan.now}}, *WITH_OPEN_WAIT]})
     elif scan.delayed:

@@ -64,7 +64,9 @@ _TENANTS_PER_READ = 5_000
 _MAX_SUBSCRIPTIONS = 20_000
 """The most subscriptions whose types are read. Those for all tenants come first."""
 
-WITHOUT_CONTENT = dict.fromkeys(("message", "result", "steps", "signals", "set_aside", "traceback", "log"), 0)
+WITHOUT_CONTENT = dict.fromkeys(
+    ("message", "result", "steps", "signals", "set_aside", "undos", "undo_reports", "traceback", "log"), 0
+)
 
 
 class MongoEventSearch:

@@ -17,6 +17,7 @@ from outbox_core.operations.tasks.workflow.model import MemberPage, Node, Workfl
 from outbox_core.operations.tasks.workflow.outline import outline
 from outbox_core.operations.tasks.workflow.reading import read_workflow
 from outbox_core.operations.tasks.workflow.showing import show, show_apart
+from outbox_core.operations.tasks.workflow.undos import add_undos
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 __all__ = ["MemberPage", "Node", "WorkflowView", "member_page", "view_workflow"]
 
 _MAX_EXPLAINED = 3
+_NOT_STARTED = (TaskState.WAITING, TaskState.PAUSED)
 
 
 def view_workflow(
@@ -49,7 +51,7 @@ def view_workflow(
     if folded:
         items = fold(items, any_id)
     view = show(items, records, now, only_default_queue(store.workers))
-    explained = [node.id for node in view.nodes if node.stuck and node.task][:_MAX_EXPLAINED]
+    explained = [node.id for node in view.nodes if node.task and _is_awaited(node)][:_MAX_EXPLAINED]
     nodes = tuple(_with_reason(store, limits, node) if node.id in explained else node for node in view.nodes)
     return replace(view, nodes=nodes)
 
@@ -76,12 +78,17 @@ def _items(store: Store, records: Records, now: datetime) -> list[Item]:
         records.note_started(store.search.started(now))
     items = build_graph(records, now)
     name_repeated_calls(items.values(), records)
+    add_undos(items, records, store.workflows, now)
     return outline(items, records)
+
+
+def _is_awaited(node: Node) -> bool:
+    return node.stuck or (bool(node.undo_of) and node.state in _NOT_STARTED)
 
 
 def _with_reason(store: Store, limits: Limits, node: Node) -> Node:
     """Add to the note of a task that holds up the rest why it has not run."""
-    if node.task is None or node.task.state not in {TaskState.WAITING, TaskState.PAUSED}:
+    if node.task is None or node.task.state not in _NOT_STARTED:
         return node
     try:
         reasons = task_detail(store, limits, node.task.effect_id, None).reasons

@@ -74,6 +74,12 @@ class Item:
     call_number: int = 0
     """The place of that step among its task's calls, from 1."""
 
+    undo_of: str = ""
+    """The step whose work it undoes, if it is an undo."""
+
+    calls_undos: bool = False
+    """Whether it is a call of `outbox.undo` or one of its chords, which their undos stand for in the view."""
+
 
 class Graph:
     """The items of a workflow, by id."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
+from outbox_core.operations.tasks.model import NEVER as NEVER  # noqa: PLC0414 - a state of a node
+from outbox_core.operations.tasks.model import NOT_STORED as NOT_STORED  # noqa: PLC0414 - a state of a node
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -15,14 +17,8 @@ if TYPE_CHECKING:
 
 Kind = Literal["task", "group", "chord"]
 
-NOT_STORED = "not stored"
-"""Its turn has not come, or it has expired."""
-
 ORDINARY = "ordinary"
 """It is not durable, so the outbox does not know its state."""
-
-NEVER = "never"
-"""It will not run, unless the task that its note names is retried."""
 
 NOT_READ = "not read"
 """In the counts of a chord, the members that were not found and have not succeeded."""
@@ -56,6 +52,8 @@ class Node:
     The chord of a `step.call` has that step's label as its `name` and its `step`. It is named "step.call" if the step
     is no longer stored. `counts` has the number of a group's members in each state or, for a task, that of the tasks
     which it has called without waiting for them. If it `is_folded`, the view has only a few of them.
+
+    A task's undos are the last nodes below it, in the order in which they run. `undo_of` is the step that each undoes.
     """
 
     id: str
@@ -73,6 +71,7 @@ class Node:
     step: str = ""
     counts: Mapping[str, int] = field(default_factory=dict, hash=False)
     is_folded: bool = False
+    undo_of: str = ""
 
     @property
     def on_time(self) -> bool:

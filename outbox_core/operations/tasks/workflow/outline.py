@@ -168,12 +168,14 @@ class _Outline:
 
     def _leave(self, item: Item) -> None:
         """Decide whether the workflow waits for an item, once its members and calls have their states."""
+        if item.calls_undos:
+            return
         if item.kind != "task":
             self._sum_up(item)
             return
         if item in self._called:
             self._count_called(item)
-        if item.state == _SUCCEEDED and not item.ignored:
+        if (item.state == _SUCCEEDED and not item.ignored) or item.undo_of:
             return
         if item.stored:
             item.stuck = self._waits_for_stored(item)
@@ -257,9 +259,9 @@ class _Outline:
         return Counter(str(member.state) for member in group.members)
 
     def _count_called(self, task: Item) -> None:
-        """Count the tasks that a task has called, apart from the outbox's own and those in groups and chords."""
+        """Count the tasks that a task has called, apart from the outbox's own, undos and members of groups."""
         called = [one for one in self._called[task] if one.kind == "task" and not is_built_in(one.name)]
-        self._set_members(task, called)
+        self._set_members(task, [one for one in called if not one.undo_of])
         task.counts = _in_order(Counter(str(member.state) for member in task.members))
 
     def _set_members(self, item: Item, heads: Iterable[Item]) -> None:

@@ -5,11 +5,11 @@ Tasks are first read without their messages, because each step of a chain carrie
 
 from __future__ import annotations
 
-import re
 from heapq import nsmallest
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.admin.workflow_reads import member_ids
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import DEFAULT_TENANT
@@ -17,6 +17,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.chords import ChordState, end_task_id
 from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.errors import InvalidInputError
+from outbox_core.operations.tasks.undos import UNDO_FIELDS
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold
 
@@ -35,11 +36,14 @@ _FIRST_MATCHES = 20
 _SMALL_MESSAGE_CHARS = 10_000
 _CALLERS_AT_ONCE = 10
 
-_OUTLINE = ("_id", "event_id", "bot_id", "state", "outcome", "waits_for", "attempts", "retries", "not_before", "place")
+_OUTLINE = (
+    "_id", "event_id", "bot_id", "state", "outcome", "waits_for", "attempts", "retries", "not_before", "place",
+    *UNDO_FIELDS,
+)  # fmt: skip
 _DETAIL = (
     *_OUTLINE, "tenant_id", "queue", "last_error", "claimed_by", "claimed_at", "created_at", "updated_at",
     "done_at", "ran", "error_class", "error_at", "origin", "steps.0.began", "steps.0.at", "error_step", "open_wait",
-    "claims",
+    "claims", "deadline",
 )  # fmt: skip
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
@@ -154,6 +158,9 @@ class Records:
             if task_id and task_id not in self.tasks:
                 self.tasks[task_id] = task
                 self._add_place(task_id, task.place or Place())
+                if task.undone_by:  # Its undos have that call as their root.
+                    self._keys[root_key(task.undone_by)] = None
+                    self._want([task.undone_by])
 
     def _add_chords(self, chords: Iterable[Mapping[str, Any]]) -> None:
         for chord in chords:
@@ -162,7 +169,7 @@ class Records:
                 continue
             place = stored_place(chord.get("place")) or Place()
             self.chords[chord_id] = chord
-            self.members[chord_id] = re.findall(r'"([^"]+)"', stored_text(chord, "shape"))
+            self.members[chord_id] = member_ids(chord)
             self._add_place(chord_id, place)
             self._want(self.members[chord_id])
             self._listed.update(self.members[chord_id])

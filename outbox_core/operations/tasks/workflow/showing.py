@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _MAPS = {"outbox.map": "celery.map", "outbox.starmap": "celery.starmap"}
 _ACCUMULATE = "celery.accumulate"
-_WILL_NOT_CONTINUE = (TaskState.FAILED, TaskState.RAISED, TaskState.CANCELLED, TaskState.SUCCEEDED)
+_WILL_NOT_CONTINUE = (TaskState.FAILED, TaskState.RAISED, TaskState.SUCCEEDED)
 """A task that has succeeded holds up the rest only if it raised `Ignore`."""
 
 _NEAR = 10
@@ -48,7 +48,7 @@ class _Links(NamedTuple):
 def show(items: list[Item], records: Records, now: datetime, default_queue: str) -> WorkflowView:
     """Return the view of items that are in display order."""
     visible = [item for item in items if not _is_hidden(item) or item.id == records.asked_id]
-    chosen = set(visible) if len(visible) <= MAX_NODES else _choose(visible, records.asked_id)
+    chosen = set(visible) if len(visible) <= MAX_NODES else _choose(visible, records.asked_id) & set(visible)
     shown = [item for item in visible if item in chosen]
     tasks = _read(shown, records, now, default_queue)
     nodes: dict[Item, Node] = {}
@@ -107,6 +107,9 @@ def _node(item: Item, links: _Links, earlier: dict[Item, Node], task: StoredTask
     name = item.step or one_line(_MAPS.get(item.name, item.name))
     if not name and item.kind != "task":
         name = item.kind
+    has_ended_for_good = item.state == TaskState.CANCELLED or (task is not None and task.undone)
+    is_stuck = item.stuck and not has_ended_for_good
+    is_failed_undo = bool(item.undo_of) and item.state == TaskState.FAILED
     return Node(
         id=item.alias or item.id,
         kind=item.kind,
@@ -116,13 +119,14 @@ def _node(item: Item, links: _Links, earlier: dict[Item, Node], task: StoredTask
         after=(earlier[links.before].id,) if links.before else (),
         task=task,
         note=_note(item, links.skipped),
-        stuck=item.stuck,
-        needs_operator=item.stuck and item.state in _WILL_NOT_CONTINUE,
+        stuck=is_stuck,
+        needs_operator=is_failed_undo or (is_stuck and item.state in _WILL_NOT_CONTINUE),
         parent=parent.id if parent else "",
         has_id=item.has_id,
         step=item.step,
         counts=item.counts,
         is_folded=item.is_folded,
+        undo_of=item.undo_of,
     )
 
 
@@ -131,11 +135,13 @@ def _note(item: Item, skipped: int) -> str:
     if skipped:
         noun = "step" if skipped == 1 else "steps"
         parts.append(f"after {skipped:,} {noun} not shown")
-    return one_line("; ".join(part for part in parts if part))
+    note = "; ".join(part for part in parts if part)
+    return note if item.undo_of else one_line(note)  # The command that retries an undo must stay whole.
 
 
 def _is_hidden(item: Item) -> bool:
-    return (item.name == _ACCUMULATE or is_built_in(item.name)) and not item.stuck
+    is_internal = item.name == _ACCUMULATE or is_built_in(item.name) or item.calls_undos
+    return is_internal and not item.stuck
 
 
 def _choose(items: list[Item], asked_id: str) -> set[Item]:
