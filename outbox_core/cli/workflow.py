@@ -18,7 +18,7 @@ _MAX_DETAIL_LINES = 3
 
 
 def workflow_lines(view: WorkflowView, asked_id: str) -> list[str]:
-    """Return one line for each node, and its remarks below it. Only a long id makes a line exceed 80 columns."""
+    """Return one line for each node, and its remarks below it. Only an id or a command exceeds 80 columns."""
     lines = [line for node in view.nodes for line in _node_lines(node, asked_id)]
     if view.more or not view.exact:
         lines.append(f"{'' if view.exact else 'At least '}{view.more:,} more not shown.")
@@ -44,10 +44,10 @@ def _node_lines(node: Node, asked_id: str) -> list[str]:
         marks.append("the rest waits for this" if node.on_time else "STUCK: the rest waits for this")
     if marks:
         lines += _wrapped(f"^ {'; '.join(marks)}", margin)
-    remarks = (node.note, _remark(node.task) if node.task else "")
-    for remark in reversed(remarks) if node.undo_of else remarks:  # An undo's error precedes the advice.
-        lines += _wrapped(remark, margin)
-    return lines
+    remark = _wrapped(_remark(node.task), margin) if node.task else []
+    if node.undo_of and node.needs_operator:  # Its note has a command, which must stay whole to be copied.
+        return [*lines, *remark, margin + _one_line(node.note)]
+    return [*lines, *_wrapped(node.note, margin), *remark]
 
 
 def _remark(task: StoredTask) -> str:

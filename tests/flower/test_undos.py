@@ -71,6 +71,7 @@ def test_a_failed_undo_can_be_retried_from_the_tree(client, documents):
     ]
     assert f"outbox tasks retry {failed.task_id} --why REASON" in text(documents)
     assert [node.depth for node in documents.outbox.workflow(failed.task_id).nodes] == [0, 1, 1]
+    assert [one.name for one in documents.outbox.find_workflows().workflows] == ["docs.process"]
     documents.broken.clear()
     (url,) = links(loaded(client, PAGE), "Retry this undo")
     submit(client, form_of(client, url))

@@ -56,22 +56,22 @@ def fulfil(self, order):
 
 
 @app.task(name="shop.release_stock")
-def release_stock(_reservation, order):
+def release_stock(order):
     time.sleep(0.2)
     return f"released-{order}"
 
 
 @app.task(name="shop.refund")
-def refund(_payment, order):
+def refund(order):
     time.sleep(0.1)
     raise TimeoutError(f"the payment gateway did not answer for order {order}")
 
 
 @app.task(name="shop.preorder", bind=True)
 def preorder(self, order):
-    self.step.add_undo("reserve", release_stock.s(order))
+    self.step.add_undo("reserve", release_stock.si(order))
     self.step.run("reserve", time.sleep, 0.4)
-    self.step.add_undo("charge", refund.s(order))
+    self.step.add_undo("charge", refund.si(order))
     self.step.call("charge", charge_card.s(order, 40))
     self.step.wait_for("in stock")
 

@@ -28,7 +28,7 @@ UNDO_PAGES = {"undo": ("outbox/task?id=preorder-31", "was not completely undone"
 """These are made last, so that the failed undo is not in the other images."""
 
 MAX_HEIGHT = 880
-OWN_HEIGHTS = {"workflow": 960, "undo": 960}
+OWN_HEIGHTS = {"workflow": 960, "undo": 1_080}
 
 
 def save_pages(chromium, url, pages):

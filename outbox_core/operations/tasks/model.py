@@ -150,7 +150,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
         error_step=one_line(effect.error_step) if has_error else "",
         held_at=one_line(effect.open_wait.held_at) if effect.open_wait and state is TaskState.SUSPENDED else "",
         undone=bool(effect.undone_by),
-        deadline=stored_time(effect.document, "deadline"),
+        deadline=stored_time(effect.document, "deadline_at"),
     )
 
 

@@ -96,8 +96,10 @@ def undo_status(task: StoredEffect, undos: Sequence[UndoSummary]) -> str:
         return "a task that has called it was undone, so it cannot run again" if task.undone_by else ""
     if task.undone_by:
         return _started_status(undos)
-    if undos[0].state != NOT_STORED:
-        return f"its undos have not run: {undos[0].note}"
+    if undos[0].state == NEVER:
+        return f"its undos will not run, because {undos[0].note}"
+    if undos[0].state == TaskState.WAITING:
+        return f"its first undo {undos[0].note}"
     names = ", ".join(undo.name for undo in undos[:_NAMED])
     more = f" and {len(undos) - _NAMED:,} more" if len(undos) > _NAMED else ""
     return f"{'cancelling' if task.has_failed else 'stopping'} it will run its undos: {names}{more}"
@@ -109,9 +111,8 @@ def _started_status(undos: Sequence[UndoSummary]) -> str:
     is_complete = all(undo.state == TaskState.SUCCEEDED for undo in undos)
     ending = "was undone" if is_complete else "was not completely undone"
     parts = [f"it {'is being undone' if unfinished else ending}, and cannot run again"]
-    for undo in (*unfinished[:1], *failed[:1]):
-        state = "has failed" if undo.state == TaskState.FAILED else f"is {undo.state}"
-        parts.append(f"the undo of {undo.step!r} {state}" + (f": {undo.note}" if undo.note else ""))
+    parts += [f"the undo of {undo.step!r} {undo.note or f'is {undo.state}'}" for undo in unfinished[:1]]
+    parts += [f"the undo of {undo.step!r} has failed: {undo.note}" for undo in failed[:1]]
     if len(failed) > 1:
         parts.append(f"{len(failed):,} undos have failed in all")
     return "; ".join(parts)
@@ -202,4 +203,4 @@ class _StartedUndos:
 
 
 def _retry_advice(task: StoredEffect) -> str:
-    return "" if task.undone_by else f"retry it with `{task_command('retry', task)}`"
+    return "it was undone itself" if task.undone_by else f"retry it with `{task_command('retry', task)}`"

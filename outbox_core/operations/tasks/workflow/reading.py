@@ -43,7 +43,7 @@ _OUTLINE = (
 _DETAIL = (
     *_OUTLINE, "tenant_id", "queue", "last_error", "claimed_by", "claimed_at", "created_at", "updated_at",
     "done_at", "ran", "error_class", "error_at", "origin", "steps.0.began", "steps.0.at", "error_step", "open_wait",
-    "claims", "deadline",
+    "claims", "deadline_at",
 )  # fmt: skip
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
@@ -158,9 +158,6 @@ class Records:
             if task_id and task_id not in self.tasks:
                 self.tasks[task_id] = task
                 self._add_place(task_id, task.place or Place())
-                if task.undone_by:  # Its undos have that call as their root.
-                    self._keys[root_key(task.undone_by)] = None
-                    self._want([task.undone_by])
 
     def _add_chords(self, chords: Iterable[Mapping[str, Any]]) -> None:
         for chord in chords:
