@@ -236,7 +236,8 @@ class ActionPage(Page):
         filters = self.filters(*DEAD_FILTERS)
         rate = require_rate(self.number("rate", DEFAULT_RATE))
         letters = find_letters(self.outbox, filters)
-        settle = partial(getattr(letters, verb), **self._despite())
+        options = self._without_undo() if verb == "discard" else self._despite()
+        settle = partial(getattr(letters, verb), **options)
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = settle(**request, rate=rate, progress=partial(setattr, job, "report"), stopping=job.stopping)
@@ -255,14 +256,12 @@ class ActionPage(Page):
         if self.given("do") == "cancel":  # Unlike "cancel-tasks", it never discards failed work.
             filters["state"] = ",".join(states_for(TaskAction.CANCEL, discard=False))
         query = self.find_tasks(filters)
-        change: Callable[..., SettleReport] = partial(query.change, verb, **self._despite())
+        change: Callable[..., SettleReport] = partial(query.change, verb, **self._despite(), **self._without_undo())
         if verb == "accept":
             change = partial(query.change, "run", accept_changes=True)
         options = {"rate": require_rate(self.number("rate", DEFAULT_RATE)), **self.filters("as_of")}
         if verb == "retry":
             options |= {"from_start": bool(self.given("from_start")), "from_step": self.given("from_step") or None}
-        if self.given("without_undo"):
-            options["without_undo"] = True
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = change(**request, **options, progress=partial(setattr, job, "report"), stopping=job.stopping)
@@ -295,6 +294,10 @@ class ActionPage(Page):
         """Return the option `despite`, if steps are named."""
         names = RequestHandler.get_arguments(self, "despite")
         return {"despite": names} if names else {}
+
+    def _without_undo(self) -> dict[str, Any]:
+        """Return the option `without_undo`, if it is ticked."""
+        return {"without_undo": True} if self.given("without_undo") else {}
 
     def _call_again(self) -> _Action:
         target = self.filters("id", "tenant")

@@ -78,6 +78,7 @@ def _open(entry: StepEntry, task: StoredTask) -> Step:
         state="not finished" if task.finished_at else "waiting",
         kind=one_line(entry.kind),
         began=entry.began or entry.at,
+        ended=task.finished_at,
         until=None if entry.kind == StepKind.CALL else entry.until,
         chord_id=entry.chord_id,
     )

@@ -89,7 +89,8 @@ def test_a_failed_task_offers_a_retry_unless_it_was_undone(client, documents, on
     page = loaded(client, PAGE)
     assert status in text_of(page)
     assert bool(links(page, "Retry")) is not on_failure
-    assert ("These undos will run" in loaded(client, CANCEL)) is not on_failure
+    for url in (CANCEL, "/outbox/action?do=discard-all"):
+        assert ("These undos will run" in loaded(client, url)) is not on_failure
 
 
 @pytest.mark.parametrize("url", [CANCEL, "/outbox/action?do=terminate-tasks&name=docs.process"])
@@ -108,6 +109,10 @@ def test_the_confirmation_lists_the_undos_of_called_tasks_first(client, document
         "docs.translate undoes 'car' of docs.process",
         "docs.translate undoes 'room' of docs.process",
     ]
+    documents.change("one", "cancel")
+    undos = [node for node in documents.outbox.workflow("one").nodes if node.undo_of]
+    assert [(node.undo_of, node.depth) for node in undos] == [(MARKUP, 3), (MARKUP, 3), ("car", 1), ("room", 1)]
+    assert all(node.task for node in undos[:2])
 
 
 def test_a_task_can_be_cancelled_without_undo(client, documents):

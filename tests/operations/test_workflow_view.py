@@ -79,7 +79,7 @@ def test_nothing_follows_a_cancelled_or_ignored_step(shop):
     ignored = (shop._task("ignore", ignore).s() | shop.total.s()).delay()
     shop.app.outbox.cancel(shop.effect_id(cancelled.parent.id), **OPERATOR)
     shop.work()
-    assert tree(shop, cancelled.id) == ["value cancelled !", "group never", "  value never", "  value never"]
+    assert tree(shop, cancelled.id) == ["value cancelled", "group never", "  value never", "  value never"]
     assert tree(shop, ignored.id) == ["ignore succeeded !", "total never"]
 
 
