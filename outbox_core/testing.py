@@ -19,6 +19,7 @@ from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import LIVE, State
@@ -361,9 +362,11 @@ class OutboxTest:
             self.advance(min([end, *(at for at in times if at > self.now)]) - self.now)
 
     def _due_times(self, unless_held: Container[str] = ()) -> list[datetime]:
-        """Return when calls and observers are due, without the held calls whose ids are in `unless_held`."""
-        effects = [one for one in self._stored_effects() if not (one.effect_id in unless_held and _is_held(one))]
-        return [*(due for one in effects if (due := _due(one))), *self._observer_retries()]
+        """Return when calls, deadlines and observers are due, without the held calls whose ids are in `unless_held`."""
+        stored = self._stored_effects()
+        effects = [one for one in stored if not (one.effect_id in unless_held and _is_held(one))]
+        deadlines = [one.document.get(DEADLINE_AT) for one in stored if one.is_unfinished or one.is_continued]
+        return [*filter(None, [*map(_due, effects), *deadlines]), *self._observer_retries()]
 
     def _observer_retries(self) -> list[datetime]:
         automatic = {observer.consumer_id for observer in self.outbox.runtime.observers if observer.all_tenants}

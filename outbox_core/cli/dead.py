@@ -12,7 +12,7 @@ import click
 
 from outbox_core.admin.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.cli.bulk import ctrl_c, parse_rate, progress_bar
-from outbox_core.cli.changing import despite_option, say_warnings
+from outbox_core.cli.changing import despite_option, say_undos, say_warnings
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import (
     by_or_login_option,
@@ -436,6 +436,7 @@ def _settle_by_filter(
 
 def _print_report(settling: Settling, report: SettleReport, found: _Found | None, *, as_json: bool) -> None:
     say_warnings(report)
+    say_undos(report)
     if as_json:
         fields = ("settled", "taken", "failed", "rows", "failures", "until", "ended")
         document = {"settling": settling.value, "dry_run": found is not None}

@@ -18,6 +18,7 @@ from outbox_core.cli.changing import (
     report_document,
     say_erasure_warnings,
     say_remains,
+    say_undos,
     say_warnings,
     say_what_remains,
     without_postgres_option,
@@ -217,6 +218,7 @@ def _report_counts(
     """Print the warnings of a count, and what a filter leaves out."""
     if action is TaskAction.RETRY or not by_id:
         say_warnings(counts)
+    say_undos(counts)
     if by_id:
         return
     if action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:

@@ -35,7 +35,9 @@ from outbox_core.lifecycle.store import LifecycleDatabase
 from outbox_core.operations.despite import RetryReview, survey, with_despite
 from outbox_core.operations.masking import for_display
 from outbox_core.operations.replay import PageSettler, RateLimiter, with_retries
+from outbox_core.operations.tasks.changes import TaskAction
 from outbox_core.operations.tasks.reading import SEARCHED_ROWS, TaskReader
+from outbox_core.operations.tasks.undo_preview import preview_undos
 from outbox_core.store import TenantStore
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
@@ -214,7 +216,9 @@ class DeadLetters:
         A task's undos are called, unless `without_undo` is set. The other arguments are as in `replay`.
         """
         if dry_run:
-            return self._dry_run(by, why, rate)
+            scan = None if without_undo else self._scan_of_workflows()
+            undos = preview_undos(self._task_reader(), scan, TaskAction.CANCEL) if scan else ()
+            return self._dry_run(by, why, rate) + SettleReport(undos=undos)
         request = replace(self._request(by, why), without_undo=without_undo)
         return self._settle(Settling.DISCARD, request, rate, progress, stopping)
 
@@ -259,12 +263,23 @@ class DeadLetters:
 
     def _reviews(self, request: OperatorRequest) -> Iterator[RetryReview]:
         """Review the replay of each matching task that has steps."""
+        reader = self._task_reader()
+        scan = self._scan_of_workflows()
+        for row in chain.from_iterable(reader.pages(scan, SEARCHED_ROWS)) if scan else ():
+            yield RetryReview(reader.store.tenant(row.tenant_id), row, request.despite)
+
+    def _task_reader(self) -> TaskReader:
         store = cast("Store", self._store.effects if isinstance(self._store, BothDatabases) else self._store)
+        return TaskReader(store, self._runtime, None, ())
+
+    def _scan_of_workflows(self) -> TaskScan | None:
+        """Return the scan for the matching tasks that have steps or undos, or None if no task can match."""
+        store = self._task_reader().store
         criteria = self._bounded()
         has_effects = isinstance(store.tenant(DEFAULT_TENANT), TenantStore)
         if not has_effects or not criteria.asks_for(LetterKind.EFFECT) or criteria.sub_id not in {"", TASKS}:
-            return
-        scan = TaskScan(
+            return None
+        return TaskScan(
             now=store.maintenance.now(),
             states=(TaskState.FAILED,),
             since=criteria.since,
@@ -274,8 +289,6 @@ class DeadLetters:
             error=criteria.error_class or None,
             with_steps=True,
         )
-        for row in chain.from_iterable(TaskReader(store, self._runtime, None, ()).pages(scan, SEARCHED_ROWS)):
-            yield RetryReview(store.tenant(row.tenant_id), row, request.despite)
 
     def _bounded(self) -> DeadFilter:
         """Return the filter with `until` capped so that it includes the current millisecond and nothing later."""

@@ -21,6 +21,7 @@ from outbox_core.common.user_code import is_async, positional_parameters, signat
 from outbox_core.engine.limits.holds import HoldTime, hold_limit, no_limit
 from outbox_core.engine.limits.quotas import Limit, is_no_rate
 from outbox_core.engine.model.batches import Batch
+from outbox_core.engine.model.deadlines import deadline_of
 from outbox_core.engine.model.flow import NO_FLOW, Flow
 from outbox_core.engine.run.cancellation import current_check
 from outbox_core.engine.run.coroutines import run_coroutine
@@ -98,7 +99,7 @@ class DurableTask(Task):
     result = send_receipt.delay(17)
     ```
 
-    `apply_async` also takes `tenant`, `session`, `ordering_key` and the options of unique calls.
+    `apply_async` also takes `tenant`, `session`, `ordering_key`, `deadline` and the options of unique calls.
     For the options `on`, `batch` and `limit`, see `Match`, `Batch` and `Limit`. For the differences from Celery, see
     docs/reference/tasks.md.
     """
@@ -232,6 +233,8 @@ class DurableTask(Task):
         """Store a call and return its AsyncResult. Raises InvalidInputError or TransientError."""
         if is_durable(self) and not hasattr(self.app, "outbox") and not self.app.conf.task_always_eager:
             outbox_of(self)
+        if is_durable(self) and self.app.conf.task_always_eager:  # An eager call is never terminated.
+            deadline_of(options)
         if is_durable(self):  # The task's own limits are read when it runs.
             options = {**dict.fromkeys(TIME_LIMITS), **options}
             if new := _new_keywords(self, *args):

@@ -17,6 +17,8 @@ from outbox_core.worker.upkeep.sweeper import Sweeper
 from tests.tasks.steps.releases import OPERATOR
 from tests.tasks.undo.test_undo import DeclinedError, Trips, raising
 
+pytestmark = pytest.mark.promise("T33")
+
 HOUR = timedelta(hours=1)
 
 

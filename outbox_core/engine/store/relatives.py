@@ -18,7 +18,14 @@ from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import broker_queue, unlimited_queue
 from outbox_core.engine.store.base import EffectCollections
-from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update, own_entry, revoke_update
+from outbox_core.engine.store.transitions_codec import (
+    NOW,
+    RESTARTED_DEADLINE,
+    edge_filter,
+    edge_update,
+    own_entry,
+    revoke_update,
+)
 from outbox_core.engine.workflows.steps_codec import CONTINUED
 
 if TYPE_CHECKING:
@@ -149,7 +156,7 @@ class RelativeWrites(EffectCollections):
             continued = {"outcome": DropReason.REPLACED.value, "revoked": "$$REMOVE", "done_at": "$$REMOVE"}
             continued["review_at"] = "$$REMOVE"
             query = {**self._with_ids(replaced_ids), "state": State.DONE.value}
-            self._update_all(query, [{"$set": continued}], transaction)
+            self._update_all(query, [{"$set": {**continued, **RESTARTED_DEADLINE}}], transaction)
 
     def _with_ids(self, effect_ids: Sequence[str]) -> dict[str, Any]:
         return {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants}

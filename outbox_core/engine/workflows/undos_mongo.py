@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.chord_writes import Part
     from outbox_core.engine.workflows.steps import Undo
 
-_REPORTED = ("chord_id", "task_id", "value", "reason")
+_REPORTED = ("chord_id", "task_id", "value", "reason", "late_value")
 
 
 class UndoWrites(StepWrites):

@@ -202,10 +202,10 @@ class TaskChanger:
         # Read again, because a task may have made a call since it was listed.
         for task in effects.relatives(task_ids, transaction) if task_ids else ():
             if task.effect_id in cancelled:
-                queue = _consumed_queue(task, workers)
+                queue = consumed_queue(task, workers)
                 stopped.calls.extend(undoing.start_if_due(task, queue, self._calls_after(task, queue)))
             elif task.effect_id in terminated:
-                queue = _consumed_queue(task, workers)
+                queue = consumed_queue(task, workers)
                 stopped.calls.extend(
                     revoking(entropy, tenant.tenant_id, queue, task.dependent_tasks, like=task.task_id)
                 )
@@ -246,7 +246,7 @@ class TaskChanger:
         return with_retries(self._runtime, self._store.workers.all)
 
 
-def _consumed_queue(row: StoredEffect, workers: Sequence[Worker]) -> str:
+def consumed_queue(row: StoredEffect, workers: Sequence[Worker]) -> str:
     """Return the task's queue, or another of its service if that has no worker, a common reason to cancel."""
     own = broker_queue(row.queue)
     live = [worker for worker in workers if worker.alive]
@@ -265,7 +265,7 @@ def _results_by_queue(rows: Sequence[StoredEffect], workers: Sequence[Worker]) -
     by_queue = defaultdict(list)
     for row in rows:
         if row.is_task or row.is_match:
-            by_queue[_consumed_queue(row, workers)].append(_result_of(row))
+            by_queue[consumed_queue(row, workers)].append(_result_of(row))
     return by_queue
 
 

@@ -50,6 +50,7 @@ from outbox_core.operations.tasks.selecting import (
     without_suspended,
 )
 from outbox_core.operations.tasks.signals import Signaller, operator_signal
+from outbox_core.operations.tasks.undo_preview import preview_undos
 from outbox_core.operations.tasks.unstored import scheduled_since, unstored_members
 from outbox_core.tasks.scan import WITH_ERRORS, TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState
@@ -259,7 +260,8 @@ class TaskQuery:
         needs_survey = wanted is TaskAction.RETRY and (dry_run or bool(request.despite))
         refused = survey(self._reviews(scan, request), request) if needs_survey else SettleReport()
         if dry_run:
-            return report + unstored + self._count_changes(scan, from_step) + refused
+            undos = SettleReport(undos=() if without_undo else preview_undos(self._reader, scan, wanted))
+            return report + unstored + self._count_changes(scan, from_step) + refused + undos
         pages = self._reader.pages(scan, size)
         if wanted is TaskAction.RUN:
             pages = chain(pages, scheduled_since(self._reader, asked, until, size))

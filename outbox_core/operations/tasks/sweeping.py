@@ -18,7 +18,7 @@ from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.workflows.undos import Undoing, is_undo_due
 from outbox_core.errors import ContentionError, OutboxError, UnreachableError
 from outbox_core.events.transaction import open_transaction
-from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, _consumed_queue
+from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, consumed_queue
 from outbox_core.operations.tasks.lookup import by_tenant
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def _start_undos(store: Store, runtime: Runtime, tenant: TenantStore, effect_ids
         tasks = tenant.effects.stored(effect_ids, opened.transaction).values()
         undoing = Undoing(tenant.effects, runtime.entropy, opened.transaction)
         due = {task.effect_id: task for task in tasks if is_undo_due(task) and not task.is_erased}
-        calls = [call for task in due.values() for call in undoing.start(task, _consumed_queue(task, workers))]
+        calls = [call for task in due.values() for call in undoing.start(task, consumed_queue(task, workers))]
         if calls:
             tenant.effects.enqueue(calls, opened.transaction)
         opened.commit()

@@ -30,6 +30,7 @@ def call_undos(self: Any, task_id: str) -> None:
     read = run.store.effects.caller(task_id)
     if task is None or read is None or task.is_erased:
         raise DefinitiveError(f"task {task_id} is no longer stored, so its undos cannot be called")
+    self.request.root_id = (task.place and task.place.root) or task_id  # The undos belong to the task's workflow.
     if not (run.call.workflow and run.call.workflow.steps):
         _await_called_tasks(self, run, task)
     handler = self.app.outbox.tasks.get(task.name)
