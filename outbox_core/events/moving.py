@@ -167,7 +167,8 @@ def receipts_of(work: StoredEffect) -> str:
 def _is_replaceable(work: StoredEffect) -> bool:
     """Return whether work has no state or caller that would be lost if it were cancelled and made anew."""
     is_copy = work.is_task and work.first_call.task_id != work.task_id
-    return not (work.steps or work.is_replacement or work.is_revoked or is_copy or _may_have_other_callers(work))
+    has_progress = work.steps or work.has_undo or work.is_replacement
+    return not (has_progress or work.is_revoked or is_copy or _may_have_other_callers(work))
 
 
 def _may_have_other_callers(work: StoredEffect) -> bool:

@@ -83,7 +83,9 @@ class TenantErasure:
             raise InvalidInputError(
                 f"tenant {self._tenant} has unfinished work ({count:,}); pause its schedules, "
                 f"and cancel its tasks with {cancel} "
-                "and its other work with `outbox effects cancel`"
+                "and its other work with `outbox effects cancel`. "
+                "Undos must have run too: a failed task that has some, or a failed outbox.undo, needs "
+                "`outbox tasks retry` or `cancel`"
             )
         if self._results and self._results.has_unwritten(self._tenant):
             raise InvalidInputError(f"tenant {self._tenant} cannot be erased yet: {UNWRITTEN}")

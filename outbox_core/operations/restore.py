@@ -37,7 +37,7 @@ class RestoreWriter(Protocol):
         """Raise each counter to the highest number in use, and return how many were lower."""
 
     def quarantine(self, tenant_id: str, request: OperatorRequest) -> int:
-        """Audit the restore, dead-letter every unfinished effect except revoked tasks, and return their number."""
+        """Audit the restore, dead-letter and count the unfinished effects, except revoked tasks without undos."""
 
 
 def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, request: OperatorRequest) -> Counter[str]:

@@ -21,13 +21,16 @@ class TaskData(Protocol):
         """Move those that are neither claimed nor done, and return their number. They keep their limits."""
 
     def needed(self, rows: Sequence[StoredEffect], states: Collection[State]) -> set[str]:
-        """Return the ids of those whose canvas, caller or debounced predecessor has a task in one of these states."""
+        """Return the ids of those whose canvas, caller, undo or debounced predecessor has a task in these states."""
 
     def not_erasable(self, rows: Sequence[StoredEffect]) -> set[str]:
         """Return the ids of the tasks whose data, or a copy of it, an unfinished or failed workflow still needs."""
 
     def review_again(self, rows: Sequence[StoredEffect], at: datetime) -> None:
         """Postpone the check of whether the retention of these done tasks has ended."""
+
+    def keep_undone(self, undos: Sequence[StoredEffect], now: datetime) -> None:
+        """Begin the retention again for the done tasks of these calls of `outbox.undo`, and for their calls' chords."""
 
     def expire(self, rows: Sequence[StoredEffect]) -> None:
         """Leave done tasks to the TTL index. Those whose calls could be stored again keep their ids for the week."""

@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewTask, Origin, Unique
 
-STARTED = ("may_have_run", "attempts", "retries", "waiting_since", "waits_for", "steps", "replacement")
+STARTED = (
+    "may_have_run", "attempts", "retries", "waiting_since", "waits_for", "steps", "replacement", "has_undo",
+    "undone_by",
+)  # fmt: skip
 """The fields that show that a waiting task has run before. Release 0.4.0 does not write `may_have_run`."""
 
 

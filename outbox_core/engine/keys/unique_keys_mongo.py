@@ -42,7 +42,7 @@ TASK_FIELDS = [
     "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
     "rank", "position",
     "revoked", "claims", "outcome", "done_at", "replaced_by", "origin", "ordering_key", "updated_at", "last_staged",
-    *STARTED,
+    "without_undo", *STARTED,
 ]  # fmt: skip
 
 _SPARE_ROWS = 10
@@ -160,12 +160,26 @@ class UniqueKeys(RelativeWrites):
                 state.staged_id = ""
 
     def _takes_calls(self, task: Document, transaction: Transaction | None) -> bool:
-        """Return whether calls may be merged into a task: it has a unique key, and is neither revoked nor finished."""
-        return (
-            bool(task.get("unique_key"))
-            and not task.get("revoked")
-            and self._has_unfinished(StoredEffect(task), transaction)
-        )
+        """Return whether calls may be merged into a task: it has a unique key, and is neither revoked nor finished.
+
+        A task with undos counts as unfinished until they have ended, so that no new task runs beside them.
+        """
+        if not task.get("unique_key"):
+            return False
+        stored = StoredEffect(task)
+        if stored.undone_by:
+            return any(_is_undoing(undo, stored) for undo in self.relatives([stored.undone_by], transaction))
+        will_be_undone = stored.has_undo and not stored.skips_undo
+        return (will_be_undone or not stored.is_revoked) and self._has_unfinished(stored, transaction)
+
+    def _renew_key(self, task: Document, transaction: Transaction) -> None:
+        """Keep a key's document, or restore it if it has expired. Only that document leads to a task that has ended."""
+        task_id = task["event_id"]
+        own = {"_id": join_key(task["tenant_id"], task["unique_key"]), "tenant_id": task["tenant_id"]}
+        update = {"$set": {"at": self._now()}, "$setOnInsert": {"receipts": [[task_id, task_id]], "newest": task_id}}
+        with translated():
+            keys = self._in(transaction, UNIQUE_KEYS)
+            keys.update_one(own, update, upsert=True, hint=BY_ID, session=session_of(transaction))
 
     def _unfinished(
         self, unique_keys: Sequence[str], transaction: Transaction, *, limit: int = 0, only: Document | None = None
@@ -174,12 +188,17 @@ class UniqueKeys(RelativeWrites):
             "tenant_id": self._tenants,
             "unique_key": {"$in": list(unique_keys), "$gt": ""},
             "state": {"$in": [state.value for state in UNFINISHED]},
-            "revoked": {"$ne": True},
+            "$or": [{"revoked": {"$ne": True}}, {"has_undo": True, "without_undo": None}],
             **(only or {}),
         }
         with translated():  # There is no hint, because the index is missing until the schema is applied.
             found = self._in(transaction, EFFECTS).find(query, TASK_FIELDS, limit=limit, session=transaction.session)
             return list(found)
+
+
+def _is_undoing(undo: StoredEffect, task: StoredEffect) -> bool:
+    """Return whether a call of `outbox.undo` is unfinished, and is the task's own rather than its caller's."""
+    return undo.is_unfinished and undo.place is not None and undo.place.parent == task.task_id
 
 
 def stored_receipts(key: Document) -> list[list[str]]:

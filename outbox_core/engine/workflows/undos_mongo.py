@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.keys.unique_keys_mongo import UniqueKeys
 from outbox_core.engine.workflows.steps_mongo import StepWrites
 
 if TYPE_CHECKING:
@@ -15,9 +16,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import Undo
 
 _REPORTED = ("chord_id", "task_id", "value", "reason", "late_value")
+_OF_UNIQUE_KEY = ["tenant_id", "event_id", "unique_key"]
 
 
-class UndoWrites(StepWrites):
+class UndoWrites(StepWrites, UniqueKeys):
     """The methods of `EffectStore` for undos."""
 
     def record_undos(self, claim: Claim, undos: Mapping[int, Undo], *, has_undo: bool) -> None:
@@ -38,3 +40,5 @@ class UndoWrites(StepWrites):
         }
         query = {"_id": {"$in": [effect_id]}, "tenant_id": self._tenants}
         self._update(query, [{"$set": fields}], transaction)
+        for task in self._read({**query, "unique_key": {"$gt": ""}}, _OF_UNIQUE_KEY, transaction):
+            self._renew_key(task, transaction)

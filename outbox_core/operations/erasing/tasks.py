@@ -13,6 +13,7 @@ from outbox_core.common.ids import is_built_in, join_key
 from outbox_core.common.pages import pages_of
 from outbox_core.engine.model.effect import ACCUMULATE
 from outbox_core.engine.model.states import State
+from outbox_core.engine.workflows.undo_data import uncalled_undos
 from outbox_core.operations.erasing.leftovers import Leftovers
 from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, end_abandoned, obstacle_in
@@ -76,7 +77,7 @@ class TaskEraser:
         selected = {row.effect_id for row in rows}
         calls = self._relatives.later(rows, set(selected))
         calls = [call for call in calls if call.effect_id not in self._counted]
-        if obstacle := obstacle_in(calls):
+        if obstacle := obstacle_in([*calls, *filter(uncalled_undos, rows)]):
             if len(rows) == 1:
                 return SettleReport(failed=1, failures={rows[0].effect_id: obstacle})
             half = len(rows) // 2

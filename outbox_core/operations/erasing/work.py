@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.causes import batch_source, is_batch_source
 from outbox_core.engine.model.states import State
+from outbox_core.engine.workflows.undo_data import uncalled_undos
 from outbox_core.operations.erasing.relatives import batch_ids
 from outbox_core.operations.tasks.lookup import by_tenant
 
@@ -29,6 +30,8 @@ def obstacle_in(work: Sequence[StoredEffect]) -> str:
             return f"{label} is unfinished; wait for it, or end it with `outbox tasks cancel` or `terminate`"
         if effect.state == State.FAILED and (effect.merged_calls or is_batch_source(effect.source)):
             return f"{label} has failed, and also does the work of other events or calls; retry or cancel it"
+        if reason := uncalled_undos(effect):
+            return f"{label} {reason}"
     return ""
 
 

@@ -14,13 +14,15 @@ from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored_queues import is_queue_name
 from outbox_core.engine.workflows.ending import ending_relatives
+from outbox_core.engine.workflows.undo_data import UNDONE_RENEWAL, uncalled_undos
+from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.tasks.scan import TaskPosition, TaskScan
-from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.states import STORED_STATES, TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,9 +37,11 @@ if TYPE_CHECKING:
 
 
 _REVIEWED_ROWS = 1_000
-_DISCARDED_ROWS = 100
+_SCANNED_ROWS = 100
 _IDLE_S = 60.0
+_NOT_DONE = tuple(state for state, stored in STORED_STATES.items() if State.DONE not in stored)
 _NEEDED = "an unfinished or failed workflow needs it; find that with `outbox tasks show`, and retry or cancel it"
+_UNDOING = "its undo or its workflow is unfinished or has failed; see `outbox tasks show`, and wait, retry or cancel"
 
 
 def require_queue(name: object) -> str:
@@ -93,17 +97,20 @@ class DataChanger:
         if self.results.has_unwritten(tenant.tenant_id):
             return SettleReport(failed=len(rows), failures={row.effect_id: UNWRITTEN for row in rows})
         needed = tenant.task_data.not_erasable(rows)
-        report = SettleReport(failed=len(needed), failures=dict.fromkeys(needed, _NEEDED))
-        rows = [row for row in rows if row.effect_id not in needed]
+        refused = {row.effect_id: _UNDOING if row.undone_by else _NEEDED for row in rows if row.effect_id in needed}
+        refused |= {row.effect_id: f"it {reason}" for row in rows if (reason := uncalled_undos(row))}
+        report = SettleReport(failed=len(refused), failures=refused)
+        rows = [row for row in rows if row.effect_id not in refused]
         if not rows:
             return report
-        self.erase_copies([row for row in rows if not row.is_unfinished])
+        ended = [row for row in rows if not row.is_unfinished]  # Another may end meanwhile, and start its undo.
+        self.erase_copies(ended)
         self.erase_own_tasks(tenant)
         if with_errors := [row.effect_id for row in rows if row.last_error]:
             tenant.task_data.forget_failures(with_errors)
 
         def write(opened: OutboxTransaction) -> int:
-            erased = tenant.task_data.erase(rows, opened.transaction)
+            erased = tenant.task_data.erase(ended, opened.transaction)
             # A failed task is discarded. Its chords are deleted with it, so they need no report.
             failed = [row for row in erased if row.state == State.FAILED]
             calls = [call for row in failed for call in ending_relatives(self._runtime.entropy, row, row.queue)]
@@ -133,6 +140,7 @@ class Retention:
         self._keep_failed = keep_failed
         self._after: TaskPosition | None = None
         self._groups_due_at = 0.0
+        self._undone_due_at = 0.0
 
     @property
     def is_used(self) -> bool:
@@ -143,6 +151,7 @@ class Retention:
     def step(self) -> float:
         """Handle a page of each kind, and return the seconds until the next."""
         now = self._store.maintenance.now()
+        self._keep_undone(now)
         rows = self._review_page(now)
         if self._keep_failed:
             self._discard(now, now - self._keep_failed)
@@ -154,10 +163,23 @@ class Retention:
         if clock.monotonic() < self._groups_due_at:
             return math.inf
         now = self._store.maintenance.now()
+        self._keep_undone(now)
         if self._review_page(now, STORE_CALLS):
             return 0.0
         self._groups_due_at = clock.monotonic() + SHORTEST_RETENTION.total_seconds()
         return math.inf
+
+    def _keep_undone(self, now: datetime) -> None:
+        """Keep the tasks whose undos take days or have failed. MongoDB expires any done task after DONE_TTL."""
+        clock = self._runtime.clock
+        if clock.monotonic() < self._undone_due_at:
+            return
+        scan = TaskScan(now=now, states=_NOT_DONE, name=UNDO, called_before=now - UNDONE_RENEWAL, oldest_first=True)
+        while undos := self._store.search.tasks(scan, _SCANNED_ROWS):
+            for tenant_id, some in by_tenant(undos).items():
+                self._store.tenant(tenant_id).task_data.keep_undone(some, now)
+            scan = replace(scan, after=TaskPosition.of(undos[-1]))
+        self._undone_due_at = clock.monotonic() + SHORTEST_RETENTION.total_seconds()
 
     def _review_page(self, now: datetime, built_in: str = "") -> Sequence[StoredEffect]:
         rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS, built_in)
@@ -177,7 +199,7 @@ class Retention:
 
     def _discard(self, now: datetime, until: datetime) -> None:
         scan = TaskScan(now=now, states=(TaskState.FAILED,), until=until, oldest_first=True, after=self._after)
-        rows = self._store.search.tasks(scan, _DISCARDED_ROWS)
+        rows = self._store.search.tasks(scan, _SCANNED_ROWS)
         request = operator_request("outbox", "older than OUTBOX_FAILED_RETENTION", self._runtime.entropy.token())
         changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
         for tenant_id, some in by_tenant(rows).items():

@@ -262,7 +262,9 @@ class MongoRestore:
         due = {"$cond": [{"$eq": ["$state", State.CLAIMED.value]}, "$due_at", "$not_before"]}
         # A second claim checks for a finished run record.
         before = {"$set": {"not_before": due, "claims": {"$max": ["$claims", 1]}}}
-        queries = {one: {"tenant_id": tenant_id, "state": one.value, "revoked": {"$ne": True}} for one in UNFINISHED}
+        # A revoked task is only dropped, but that starts its undos, which may have run since the backup.
+        may_work = [{"revoked": {"$ne": True}}, {"has_undo": True, "without_undo": None}]
+        queries = {one: {"tenant_id": tenant_id, "state": one.value, "$or": may_work} for one in UNFINISHED}
         with translated(), pymongo.timeout(_SCAN_S):
             total = sum(effects.count_documents(query, hint=STATE_INDEX[state]) for state, query in queries.items())
             self._database[AUDIT].insert_one(

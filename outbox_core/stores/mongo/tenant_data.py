@@ -19,6 +19,7 @@ from outbox_core.engine.store.effects_codec import EFFECTS, REVOCATIONS, RUNS
 from outbox_core.engine.store.results_codec import RESULTS, result_key
 from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.engine.workflows.ending import FORGET_RESULTS
+from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT
@@ -80,10 +81,15 @@ class MongoTenantData:
         }
 
     def unfinished(self) -> int:
-        query = {"tenant_id": self._tenant, "bot_id": {"$not": {"$regex": OWN_TASKS.pattern}}}
+        undo = {"bot_id": UNDO}
+        unfinished = [{"bot_id": {"$not": {"$regex": OWN_TASKS.pattern}}}, undo]
+        counted = {**dict.fromkeys(UNFINISHED, unfinished), State.FAILED: [{"has_undo": True}, undo]}
         count = self._database[EFFECTS].count_documents
         with translated(), pymongo.timeout(SCAN_S):
-            return sum(count({**query, "state": state.value}, hint=STATE_INDEX[state]) for state in UNFINISHED)
+            return sum(
+                count({"tenant_id": self._tenant, "state": state.value, "$or": kinds}, hint=STATE_INDEX[state])
+                for state, kinds in counted.items()
+            )
 
     def has_open_chord(self) -> bool:
         with translated():

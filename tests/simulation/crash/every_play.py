@@ -15,6 +15,7 @@ from tests.simulation.crash.plays import OF_EFFECTS
 from tests.simulation.crash.staged_plays import OF_STAGED
 from tests.simulation.crash.step_plays import OF_STEPS
 from tests.simulation.crash.task_plays import OF_TASKS
+from tests.simulation.crash.undo_plays import OF_UNDOS
 from tests.simulation.crash.unique_plays import OF_UNIQUE
 from tests.simulation.crash.webhook_plays import OF_WEBHOOKS
 
@@ -34,4 +35,5 @@ PLAYS = (
     *OF_EVENT_ERASURE,
     *OF_MATCHES,
     *OF_WEBHOOKS,
+    *OF_UNDOS,
 )

@@ -27,7 +27,7 @@ from outbox_core.engine.store.protocols import CallKeys, Settled
 from outbox_core.engine.workflows.chord_writes import ChordEnded, ChordStarted
 from outbox_core.engine.workflows.chords import CHECK, check_call
 from outbox_core.engine.workflows.places import Place
-from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep
+from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Undo
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,
@@ -213,6 +213,7 @@ _TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}", due
 _OTHERS_CALL = [(StoredEffect({"_id": "other|#task|t", "named_position": 1}), CallKeys(OrderingKey("held")))]
 _STAGED_EVENT = replace(_TASK, task_id="staged-event", key=EVENTS_KEY)
 _STAGED_CALL = replace(_TASK, task_id="staged-call", unique=Unique(key="k", is_staged=True))
+_UNDO = StoredEffect({"_id": "other|#task|undo", "tenant_id": "other", **Place("task", "task").fields()})
 _STEP = StoredStep(name="step", kind=StepKind.RUN, at=EPOCH, value="1")
 _HELD = "other|e2|sub"
 _FAILED = "other|e3|sub"
@@ -319,6 +320,16 @@ ATTACKS: dict[str, Attack] = {
     "effects.record_step": (
         lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_step(v.claim, 0, _STEP)),
         True,
+    ),
+    "effects.record_undos": (
+        lambda acme, v: _raises(
+            ClaimLostError, lambda: acme.effects.record_undos(v.claim, {0: Undo("step")}, has_undo=True)
+        ),
+        True,
+    ),
+    "effects.mark_undone": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.mark_undone(t, "other|#task|task", "undo")),
+        None,
     ),
     "effects.recipient": (
         lambda acme, _: [acme.effects.recipient("t"), _in_transaction(acme, lambda t: acme.effects.recipient("t", t))],
@@ -646,6 +657,7 @@ ATTACKS: dict[str, Attack] = {
     "task_data.needed": (lambda acme, v: acme.task_data.needed(v.effects(), list(State)), set()),
     "task_data.not_erasable": (lambda acme, v: acme.task_data.not_erasable(v.effects()), set()),
     "task_data.review_again": (lambda acme, v: acme.task_data.review_again(v.effects(state="done"), EPOCH), None),
+    "task_data.keep_undone": (lambda acme, _: acme.task_data.keep_undone([_UNDO], datetime(9000, 1, 1, tzinfo=UTC)), None),
     "task_data.expire": (lambda acme, v: acme.task_data.expire(v.effects(state="done")), None),
     "task_data.erase": (lambda acme, v: _in_transaction(acme, lambda t: acme.task_data.erase(v.effects(), t)), []),
     "task_data.erase_own_tasks": (lambda acme, _: acme.task_data.erase_own_tasks(), None),

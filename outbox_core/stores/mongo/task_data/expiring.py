@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import ID_PATTERN
+from outbox_core.common.ids import ID_PATTERN, task_key
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.effect import STORE_CALLS
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.workflows.undo_data import UNDONE_RENEWAL
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
@@ -45,6 +47,7 @@ _RELATIONS = [
     "related",
     "place",
     "debounce_key",
+    "undone_by",
 ]
 
 
@@ -77,6 +80,19 @@ class ExpiringTasks(TaskCollections):
 
     def review_again(self, rows: Sequence[StoredEffect], at: datetime) -> None:
         self._update_reviewed(rows, {"review_at": at})
+
+    def keep_undone(self, undos: Sequence[StoredEffect], now: datetime) -> None:
+        task_keys = [task_key(self._tenant, undo.place.parent) for undo in undos if undo.place]
+        ended_long_ago = {"state": DONE, "done_at": {"$lt": now - UNDONE_RENEWAL}}
+        query = {"_id": {"$in": task_keys}, "tenant_id": self._tenant, **ended_long_ago}
+        with translated():
+            tasks = map(StoredEffect, self._effects.find(query, ["steps", "set_aside"], hint=BY_ID))
+            chord_ids = {step.chord_id for task in tasks for step in (*task.steps.values(), *task.set_aside_steps)}
+            until = now + DONE_TTL
+            chords = {"tenant_id": self._tenant, "chord_id": {"$in": list(chord_ids)}, "expires_at": {"$lt": until}}
+            # The chords come first, because a repetition finds them only through a task that has not been renewed.
+            self._chords.update_many(chords, {"$set": {"expires_at": until}}, hint="by_chord")
+            self._effects.update_many(query, {"$set": {"done_at": now}}, hint=BY_ID)
 
     def expire(self, rows: Sequence[StoredEffect]) -> None:
         if batches := [row for row in rows if row.name == STORE_CALLS]:

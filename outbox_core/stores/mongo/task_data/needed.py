@@ -45,10 +45,18 @@ class NeededTasks(TaskCollections):
             or keys[row.effect_id] & found
             or chord_ids_of([row]) & open_chords
             or row.debounce_key in debounced
-        }
+        } | self._with_undo_in(rows, states)
+
+    def _with_undo_in(self, rows: Sequence[StoredEffect], states: Collection[State]) -> set[str]:
+        """Return the ids of the tasks whose call of `outbox.undo` is in one of these states."""
+        undo_keys = {row.effect_id: task_key(self._tenant, row.undone_by) for row in rows if row.undone_by}
+        wanted = {"tenant_id": self._tenant, "state": {"$in": [state.value for state in states]}}
+        with translated():
+            found = self._values("_id", undo_keys.values(), wanted)
+        return {effect_id for effect_id, undo_key in undo_keys.items() if undo_key in found}
 
     def not_erasable(self, rows: Sequence[StoredEffect]) -> set[str]:
-        return self._not_erasable(rows, set())
+        return self._not_erasable(rows, set()) | self._with_undo_in(rows, [State.FAILED])
 
     def _not_erasable(self, rows: Sequence[StoredEffect], seen: set[str]) -> set[str]:
         """Check the tasks, and then the copies of their results in each group around them."""
