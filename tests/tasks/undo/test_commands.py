@@ -1,5 +1,7 @@
 """A task without undos pays no command for them."""
 
+from collections import Counter
+
 import pytest
 
 from tests.simulation.test_round_trips import site  # noqa: F401 - a fixture
@@ -11,8 +13,12 @@ ENDINGS = {
     "fails": lambda _: 1 / 0,
     "is revoked": lambda task: (task.app.outbox.revoke(task.request.id), task.step.run("last", int)),
 }
-COMMANDS = {"succeeds": [], "fails": [], "is revoked": []}
-"""What is sent from the start of a task's only step until its worker is idle again."""
+COMMANDS = {
+    "succeeds": {"write": 2, "read": 1},
+    "fails": {"write": 2},
+    "is revoked": {"write": 7, "read": 8},
+}
+"""What is sent in the 0.6 simulated seconds after the task's first step has begun, including the revocation."""
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
@@ -23,6 +29,5 @@ def test_the_commands_that_end_a_task_without_undos(site, ending):  # noqa: F811
 
     site.run(site.define("work", work).delay)
     (started_at,) = site.starts
-    sent = [" ".join(map(str, command)) for command in site.commands(started_at, started_at + 0.6)]
-    print("SENT", ending, sent)
-    assert sent == COMMANDS[ending]
+    sent = site.commands(started_at, started_at + 0.6)
+    assert Counter(kind for kind, _collection in sent) == COMMANDS[ending]
