@@ -657,7 +657,10 @@ ATTACKS: dict[str, Attack] = {
     "task_data.needed": (lambda acme, v: acme.task_data.needed(v.effects(), list(State)), set()),
     "task_data.not_erasable": (lambda acme, v: acme.task_data.not_erasable(v.effects()), set()),
     "task_data.review_again": (lambda acme, v: acme.task_data.review_again(v.effects(state="done"), EPOCH), None),
-    "task_data.keep_undone": (lambda acme, _: acme.task_data.keep_undone([_UNDO], datetime(9000, 1, 1, tzinfo=UTC)), None),
+    "task_data.keep_undone": (
+        lambda acme, _: acme.task_data.keep_undone([_UNDO], datetime(9000, 1, 1, tzinfo=UTC)),
+        None,
+    ),
     "task_data.expire": (lambda acme, v: acme.task_data.expire(v.effects(state="done")), None),
     "task_data.erase": (lambda acme, v: _in_transaction(acme, lambda t: acme.task_data.erase(v.effects(), t)), []),
     "task_data.erase_own_tasks": (lambda acme, _: acme.task_data.erase_own_tasks(), None),

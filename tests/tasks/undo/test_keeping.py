@@ -15,7 +15,7 @@ from outbox_core.stores.mongo.admin import MongoRestore
 from tests.tasks.steps.releases import OPERATOR
 from tests.tasks.undo.test_undo import Trips, raising, waiting
 
-SECRET = "4111-secret"
+CARD = "card-4111"
 REQUEST = operator_request("operator", "a test", "operation")
 
 
@@ -209,10 +209,10 @@ def erase_tenant(trips):
     return list(TenantErasure(trips.outbox, "default").erase(REQUEST))
 
 
-def with_secret(trips):
+def with_card(trips):
     database = trips.outbox.store.database
     names = ("trigger_effects", "chords", "chunks", "results", "runs", "unique_keys")
-    return [one for name in names for one in database[name].find({}) if SECRET in repr(one)]
+    return [one for name in names for one in database[name].find({}) if CARD in repr(one)]
 
 
 @pytest.mark.promise("T25")
@@ -255,27 +255,27 @@ def test_a_failed_call_with_undos_must_be_cancelled_before_it_is_erased(flows, w
 def test_an_erasure_leaves_nothing_of_undos(flows, erase):
     trips = SlowTrips(flows)
     echo = trips.define("give_back", lambda *args: args)
-    broken = trips.define("broken", raising(OSError(SECRET)))
-    late = trips.define("late", lambda: (trips.outbox.revoke("one"), SECRET)[1])
+    broken = trips.define("broken", raising(OSError(CARD)))
+    late = trips.define("late", lambda: (trips.outbox.revoke("one"), CARD)[1])
 
     def fails(step):
-        step.add_undo("inner", echo.s(SECRET))
-        raise OSError(SECRET)
+        step.add_undo("inner", echo.s(CARD))
+        raise OSError(CARD)
 
     child = trips.define("child", fails, has_steps=True)
 
     def code(step):
         with suppress(OSError):
             step.call("child", child.s())
-        step.add_undo("first", broken.s(SECRET))
+        step.add_undo("first", broken.s(CARD))
         step.add_undo("late", echo.s())
         step.call("late", late.s())
 
     trips.start(code)
     trips.settle()
-    assert [SECRET in one["message"] for one in trips.documents("give_back")] == [True, True]
+    assert [CARD in one["message"] for one in trips.documents("give_back")] == [True, True]
     erase(trips)
-    assert with_secret(trips) == []
+    assert with_card(trips) == []
 
 
 # Other commands
@@ -304,7 +304,9 @@ def test_a_call_with_an_undo_is_not_handed_over_to_another_subscriber(flows):
 
 @pytest.mark.promise("O10")
 @pytest.mark.parametrize("flows", ["mongo"], indirect=True)
-@pytest.mark.parametrize(("way", "held", "action"), [("revoke", "process", "cancel"), ("cancel", "outbox.undo", "retry")])
+@pytest.mark.parametrize(
+    ("way", "held", "action"), [("revoke", "process", "cancel"), ("cancel", "outbox.undo", "retry")]
+)
 def test_after_a_restore_an_undo_waits_for_an_operator(flows, way, held, action):
     trips = Trips(flows)
     outbox = trips.outbox
