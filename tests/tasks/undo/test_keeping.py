@@ -1,6 +1,7 @@
-"""Until its undo has ended, a call counts as unfinished for its unique key, erasure and retention."""
+"""Until its undo has ended, a call counts as unfinished for its caller, its unique key, erasure and retention."""
 
 from contextlib import suppress
+from contextvars import copy_context
 from datetime import timedelta
 
 import pytest
@@ -65,6 +66,17 @@ class SlowTrips(Trips):
         self.finish_undo()
 
 
+@pytest.mark.promise("T18")
+def test_a_caller_waits_for_a_slow_undo(flows):
+    trips = SlowTrips(flows)
+    child = trips.define("child", trips.renting(raising(OSError())), has_steps=True)
+    trips.start(lambda step: step.call("child", child.s()))
+    trips.settle()
+    assert trips.state == "suspended"
+    trips.finish_undo()
+    assert trips.state == "failed"
+
+
 # Unique keys
 
 UNIQUE = {"unique_key": "trip", "unique_until": "finished"}
@@ -109,6 +121,21 @@ def test_a_unique_key_is_kept_until_the_undo_has_ended(flows, way, call):
     call(trips)
     trips.settle()
     assert (trips.undone, trips.done) == ([("slow", "machine")], ["next"])
+
+
+@pytest.mark.promise("T14")
+def test_a_call_whose_transaction_commits_during_the_undo_does_not_run_beside_it(flows):
+    trips = SlowTrips(flows, **UNIQUE)
+    outside = copy_context()
+
+    def body(_):
+        trips.task.delay()
+        outside.run(lambda: stop(trips, "cancel", start_unique(trips)))
+        trips.release(lambda step: trips.do(step, "next"))
+
+    trips.outbox.run_in_transaction("default", body)
+    trips.settle()
+    assert (len(trips.documents("slow")), trips.done) == (1, [])
 
 
 @pytest.mark.promise("T14")
