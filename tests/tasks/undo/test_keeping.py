@@ -124,6 +124,7 @@ def test_a_unique_key_is_kept_until_the_undo_has_ended(flows, way, call):
 
 
 @pytest.mark.promise("T14")
+@pytest.mark.parametrize("flows", ["mongo"], indirect=True)
 def test_a_call_whose_transaction_commits_during_the_undo_does_not_run_beside_it(flows):
     trips = SlowTrips(flows, **UNIQUE)
     outside = copy_context()
