@@ -343,7 +343,7 @@ class TenantData(Protocol):
     """Counts and deletes everything that one tenant has. Every call can be repeated, and may raise TransientError."""
 
     def unfinished(self) -> int:
-        """Count the effects that have not ended, except the outbox's own tasks."""
+        """Count the unfinished effects, and the failed ones with undos. Of the own tasks, only undos count."""
 
     def has_open_chord(self) -> bool:
         """Return whether a chord waits for a member."""

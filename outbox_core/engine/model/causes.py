@@ -30,6 +30,9 @@ SOURCE = "outbox_source"
 PUBLISHER = "outbox_publisher"
 """The entry of an event's trace context with the key of the task or batch that has published it."""
 
+UNDOING = "outbox_undoing"
+"""The trace entry that marks the call of an undo, and the calls that it has led to."""
+
 MAX_DEPTH = 100
 """The length above which a chain of events, each caused by the one before, raises an alarm."""
 
@@ -108,12 +111,13 @@ def is_batch_source(source: str) -> bool:
 
 
 def caused_by(effect: Effect) -> dict[str, str]:
-    """Return `current_cause` for the run of an effect. It is empty unless an event has led to that effect."""
+    """Return `current_cause` for the run of an effect. It is empty unless an event or an undo has led to it."""
+    undoing = {UNDOING: effect.trace[UNDOING]} if UNDOING in effect.trace else {}
     cause = _cause_of(effect)
     if cause is None:
-        return {}
+        return undoing
     source = effect.trace.get(SOURCE) or join_key(cause.tenant_id, cause.event_id)
-    return _entries(cause, source)
+    return _entries(cause, source) | undoing
 
 
 def caused_by_batch(effects: Sequence[Effect], claim_id: str) -> dict[str, str]:

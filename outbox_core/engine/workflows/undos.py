@@ -12,7 +12,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.causes import UNDOING
+from outbox_core.engine.model.effect import RESTORED, NewTask
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED
 from outbox_core.engine.model.states import State
@@ -37,7 +38,8 @@ def is_undo_due(task: StoredEffect, *, has_failed_itself: bool = False) -> bool:
 
     A failure counts only if the task `has_failed_itself`, as opposed to by one of the outbox's own errors.
     """
-    if not task.has_undo or task.skips_undo:
+    is_restored = task.state == State.FAILED and task.error_class == RESTORED  # An operator must review it.
+    if not task.has_undo or task.skips_undo or is_restored:
         return False
     on_failure = [undo.on_failure for undo in task.undos]
     if task.state == State.FAILED:
@@ -76,6 +78,7 @@ class Undoing:
             default_queue=task.default_queue,
             key=OrderingKey(task.ordering_key, blocks=False) if task.ordering_key else None,
             kept_position=task.key_position,
+            trace={UNDOING: "1"},
             members=task.members if parts else (),
             place=Place(root=(place and place.root) or task.task_id, parent=task.task_id),
         )

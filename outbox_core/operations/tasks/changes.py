@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.admin.dead_letters import SettleReport, Settling, letter_of_effect
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.causes import UNDOING
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.outcomes import CANCELLED
 from outbox_core.engine.model.states import State
@@ -55,6 +56,7 @@ class TaskAction(StrEnum):
 
 
 _LISTED_STEPS = 10
+_UNDOS_LEFT = "the undos of stopped tasks were left to finish; to stop one, give its id"
 _NOT_RUNNING = (TaskState.WAITING, TaskState.SCHEDULED, TaskState.RETRYING, TaskState.SUSPENDED, TaskState.PAUSED)
 UNFINISHED_STATES = (TaskState.RUNNING, *_NOT_RUNNING)
 _STATES = {
@@ -162,6 +164,10 @@ class TaskChanger:
         """Run, cancel or terminate effects of one tenant."""
         if not rows:
             return SettleReport()
+        stops_many = self._by_filter and self._action is not TaskAction.RUN
+        if stops_many and any(row.trace_entry(UNDOING) for row in rows):  # As when a cancellation is repeated.
+            others = [row for row in rows if not row.trace_entry(UNDOING)]
+            return self.change_unfinished(tenant, others) + SettleReport(warnings=(_UNDOS_LEFT,))
         if self._action is TaskAction.RUN:
             count = len(run_now(tenant, self._runtime, rows, self._request))
         else:

@@ -66,6 +66,8 @@ READS = frozenset(
         "effects.unread_signals",
         "maintenance.estimated_now",
         "maintenance.revoked_within",
+        "maintenance.past_deadline",
+        "maintenance.missed_undos",
         "transactions.begin_async",
         "transactions.relay_session",
         "maintenance.tenants_to_unblock",

@@ -304,6 +304,19 @@ def test_an_undo_whose_task_is_gone_fails_visibly_after_the_others(trips):
     assert (trips.done, len(trips.undone)) == (["gone"], 1)
 
 
+@pytest.mark.parametrize("action", ["cancel", "terminate"])
+def test_a_repeated_cancellation_of_everything_leaves_the_undos(trips, action):
+    slow = trips.define("slow", lambda step, _: (step.wait_for("go"), trips.do(step, "released")), has_steps=True)
+    trips.start(lambda step: (step.add_undo("rent", slow.s().set(task_id="undo")), step.wait_for("never")))
+    for _ in range(2):
+        report = trips.outbox.find_tasks(tenant="default").change(action, **OPERATOR)
+        trips.settle()
+    assert (report.settled, report.failed, len(report.warnings)) == (0, 0, 1)
+    trips.outbox.signal("undo", "go")
+    trips.settle()
+    assert (trips.done, trips.unfinished()) == (["released"], [])
+
+
 # Bad input
 
 MISTAKES = {

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.admin.workflow_reads import member_ids
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.chords import ChordState, end_task_id
@@ -43,7 +44,7 @@ _OUTLINE = (
 _DETAIL = (
     *_OUTLINE, "tenant_id", "queue", "last_error", "claimed_by", "claimed_at", "created_at", "updated_at",
     "done_at", "ran", "error_class", "error_at", "origin", "steps.0.began", "steps.0.at", "error_step", "open_wait",
-    "claims", "deadline_at",
+    "claims", DEADLINE_AT,
 )  # fmt: skip
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
