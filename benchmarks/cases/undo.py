@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -83,7 +84,7 @@ def run_cancellation(name: str, bench: Bench) -> Outcome:
     expected = range(-count if name == "calling" else 0, count)
     with bench.folder("undo") as folder, outbox_stage(folder) as stage, Supervisor() as supervisor:
         sender = Celery("undo", broker=stage.environment["OUTBOX_BROKER_URL"], set_as_current=False)
-        with install(sender, stage.outbox.settings) as outbox:
+        with closing(install(sender, stage.outbox.settings)) as outbox:
             for worker in ("first", "second"):
                 _start_worker(stage, supervisor, worker)
             with outbox.batch():
