@@ -31,11 +31,14 @@ class Driver:
         self.signals = 0
         self.paused = set()
 
-    def run(self):
+    def send(self):
         signature = signature_of(self.app, self.program["root"]).set(task_id=self.root)
         if self.program["after"]:
             signature |= signature_of(self.app, self.program["after"])
         signature.apply_async(tenant=self.tenant)
+
+    def run(self):
+        self.send()
         while self.actions:
             self.moment()
             self.pause()

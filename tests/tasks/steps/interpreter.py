@@ -70,19 +70,20 @@ class WrappedError(Exception):
     pass
 
 
-def register(app, ledger_of, **options):
+def register(app, ledger_of, run_class=None, **options):
     """`ledger_of` returns the ledger of the program that a node's or call's name belongs to. Tasks get `options`."""
+    run_class = run_class or Run
 
     def on_failure(_task, error, _task_id, args, *_):
         ledger_of(args[0]["name"]).write("failed", node=args[0]["name"], error=type(error).__name__)
 
     def run(self, node):
         with suppress(StopIteration):  # Nothing in it waits.
-            _Run(self, node, ledger_of(node["name"])).body().send(None)
+            run_class(self, node, ledger_of(node["name"])).body().send(None)
         return node["name"]
 
     async def run_async(self, node):
-        await _Run(self, node, ledger_of(node["name"])).body()
+        await run_class(self, node, ledger_of(node["name"])).body()
         return node["name"]
 
     def keyed(_self, call):
@@ -125,14 +126,17 @@ def signature_of(app, canvas):
         return chord([signature_of(app, one) for one in canvas["chord"]], signature_of(app, canvas["body"]), app=app)
     prefix = "limited_" * canvas.get("limited", 0)
     task = app.tasks[prefix + "retrying_" * canvas["retries"] + "async_" * canvas["async"] + "node"]
-    return task.si(canvas).set(task_id=canvas["name"]) if canvas["own_id"] else task.si(canvas)
+    signature = task.si(canvas).set(**canvas.get("options", {}))
+    return signature.set(task_id=canvas["name"]) if canvas["own_id"] else signature
 
 
-async def _awaited(value):
+async def awaited(value):
     return await value if inspect.isawaitable(value) else value
 
 
-class _Run:
+class Run:
+    """One run of a node."""
+
     def __init__(self, task, node, ledger):
         self.task = task
         self.step = task.step
@@ -184,7 +188,7 @@ class _Run:
             if operation["handling"] == "none":
                 raise
             handler = {"name": f"{name} handled", "fails": operation.get("handler_fails", 0)}
-            await _awaited(self.step.run(handler["name"], self.work, handler))
+            await awaited(self.step.run(handler["name"], self.work, handler))
             self.note("handled", operation=name)
             if operation["handling"] == "undo":
                 raise
@@ -212,7 +216,7 @@ class _Run:
     async def do_step(self, operation):
         # Every task uses the same names, so only the task tells their idempotency keys apart.
         position = self.node["operations"].index(operation)
-        return await _awaited(self.step.run(f"step {position}", self.work, operation))
+        return await awaited(self.step.run(f"step {position}", self.work, operation))
 
     async def do_overlap(self, operation):
         def run(step):
@@ -224,10 +228,10 @@ class _Run:
             return list(pool.map(run, operation["steps"]))
 
     async def do_sleep(self, operation):
-        return await _awaited(self.step.sleep(operation["name"], operation["seconds"]))
+        return await awaited(self.step.sleep(operation["name"], operation["seconds"]))
 
     async def do_wait(self, operation):
-        return await _awaited(self.step.wait_for("go", operation["timeout"]))
+        return await awaited(self.step.wait_for("go", operation["timeout"]))
 
     async def do_call(self, operation):
-        return await _awaited(self.step.call(operation["name"], signature_of(self.task.app, operation["canvas"])))
+        return await awaited(self.step.call(operation["name"], signature_of(self.task.app, operation["canvas"])))
