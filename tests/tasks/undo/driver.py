@@ -1,11 +1,13 @@
 """Send a program with undos, stop and retry its tasks, and finally cancel whatever is left."""
 
+import contextvars
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.tasks.states import task_state
 from tests.tasks.steps.driver import OPERATOR, KitDriver
+from tests.tasks.steps.interpreter import signature_of
 from tests.tasks.undo.programs import ORDERING_KEY, STOPS
 
 _ROUNDS = 20
@@ -38,11 +40,25 @@ class UndoDriver(KitDriver):
                 self.change("cancel", self.dice.choice(left))
                 self.settle()
         self.follow("last")
+        self.send_twin("last")
         self.settle()
         tasks = self.outbox.find_tasks(tenant=self.tenant)
         waiting = [effect.bot_id for effect in self.kit.effects() if effect.waits]
         self.ledger.write("end", waiting=waiting, failed=[task.name for task in tasks if task.state == "failed"])
         return self.ledger.read()
+
+    def send(self):
+        """A call with an id of its own would not be merged."""
+        root = self.program["root"]
+        own_id = {} if root["is_unique"] else {"task_id": self.root}
+        self.root = signature_of(self.app, root).apply_async(tenant=self.tenant, **own_id).id
+        self.ledger.write("sent", call=self.root)
+
+    def send_twin(self, name):
+        """Make another call with the unique key of the root."""
+        if self.program["root"]["is_unique"]:
+            self.ledger.write("twin sent", name=name)
+            signature_of(self.app, {**self.program["root"], "twin": name}).apply_async(tenant=self.tenant)
 
     def follow(self, name):
         self.app.tasks["follower"].apply_async((name,), tenant=self.tenant, ordering_key=ORDERING_KEY)
@@ -64,6 +80,9 @@ class UndoDriver(KitDriver):
         self.ledger.write("quiet", states=self.calls())
 
     def on_step(self):
+        latest = self.ledger.read()[-1]
+        if latest["kind"] == "undo ended" and latest["call"] == self.root:
+            contextvars.Context().run(self.send_twin, "during the undo")
         if not self.is_overlapping:
             super().on_step()
 
@@ -92,10 +111,11 @@ class UndoDriver(KitDriver):
 
     def change_one(self, how, action, states, **options):
         calls = [call for call, state in self.calls().items() if state in states]
-        if self.root in calls and action["is_of_root"]:
+        called = [call for call in calls if call != self.root]
+        if self.root in calls and (action["is_of_root"] or not called):
             self.change(how, self.root, **options)
-        elif calls:
-            self.change(how, calls[int(action["draw"] * len(calls))], **options)
+        elif called:
+            self.change(how, called[int(action["draw"] * len(called))], **options)
 
     def change(self, how, call, **options):
         states = self.calls()

@@ -14,7 +14,7 @@ class DeclinedError(Exception):
     """The tasks list it in `throws`."""
 
 
-def register(app, ledger_of):
+def register(app, ledger_of, *, is_unique):
     def undo(self, result, call, operation, plan):
         ledger = ledger_of(operation)
         identity = {"call": call, "operation": operation, "task_id": self.request.id}
@@ -33,7 +33,8 @@ def register(app, ledger_of):
     def follower(name):
         ledger_of(name).write("followed", name=name)
 
-    interpreter.register(app, ledger_of, UndoingRun, throws=(DeclinedError,))
+    unique = {"unique_key": lambda node: "root" if node.get("is_unique") else None, "unique_until": "finished"}
+    interpreter.register(app, ledger_of, UndoingRun, throws=(DeclinedError,), **(unique if is_unique else {}))
     app.task(undo, name="undo", bind=True, shared=False)
     app.task(follower, name="follower", shared=False)
 
@@ -56,6 +57,9 @@ class UndoingRun(interpreter.Run):
         self.identity |= {"call": self.call, "caller": node.get("caller")}
 
     async def body(self):
+        if "twin" in self.node:
+            self.ledger.write("twin", name=self.node["twin"])
+            return
         try:
             await super().body()
         except Exception as error:

@@ -31,8 +31,8 @@ def coverage(program, entries):
         is_discard = entry["kind"] == "cancel" and entry["states"][entry["call"]] == "failed"
         kind = "discard" if is_discard else entry["kind"]
         counts.update([kind, *(f"{kind} {key}" for key in ("in_step", "from_start", "without_undo") if entry.get(key))])
-        counts[f"{kind} of a called task"] += entry["call"] != program["root"]["name"]
-    counts.update(entry["kind"] for entry in judge.of("crash", "overlap"))
+        counts[f"{kind} of a called task"] += entry["call"] != judge.root
+    counts.update(entry["kind"] for entry in judge.of("crash", "overlap", "twin sent"))
     counts["dropped"] = len({(entry["call"], entry["operation"]) for entry in judge.of("drop")})
     for call in judge.calls:
         undos = judge.undos(call)
@@ -60,7 +60,7 @@ class _Judge:
     def __init__(self, program, entries):
         self.entries = [{**entry, "index": index} for index, entry in enumerate(entries)]
         self.end = self.entries[-1]
-        self.root = program["root"]["name"]
+        self.root = entries[0]["call"]
         self.nodes = {node["name"]: node for node in nodes_of(program["root"])}
         self.operations = {one["name"]: one for node in self.nodes.values() for one in node["operations"]}
         self.of = cache(self.of)
@@ -256,13 +256,21 @@ class _Judge:
     def rule_the_next_call_of_the_key_follows_the_undo(self):
         """A replacement does not inherit the ordering key."""
         last = self.last_undo_of_direct_end(self.root)
-        has_key = {run["node"] for run in self.of("run", call=self.root)} == {self.root}
+        has_key = len({run["node"] for run in self.of("run", call=self.root)}) == 1
         if last and has_key and self.before(last, "followed"):
             yield "it ran before the undo had ended"
 
     def rule_no_key_is_held_for_ever(self):
         if (names := [entry["name"] for entry in self.of("followed")]) != ["next", "last"]:
             yield f"of the key's later calls, {names} have run"
+
+    def rule_the_unique_key_is_held_until_the_undo_has_ended(self):
+        """A failure that was left retryable has freed the key."""
+        ran = [entry["name"] for entry in self.of("twin")]
+        if self.last_undo_of_direct_end(self.root) and "during the undo" in ran:
+            yield "a call that was made during the undo was not merged"
+        if self.of("twin sent") and "last" not in ran:
+            yield "the last call with the key has not run"
 
     def rule_nothing_is_left_unfinished(self):
         raising = [undo for call in self.calls for undo in self.undos(call)]

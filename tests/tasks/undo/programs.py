@@ -16,7 +16,8 @@ _ACTIONS = (*STOPS, *STOPS, *_REPAIRS[1:], "crash", "crash", "delay")
 
 def with_undos(seed):
     dice = random.Random(f"undos {seed}")  # noqa: S311 - no secret
-    root = generate(4 * seed)["root"]  # These programs have neither events nor limits.
+    roots = [generate(8 * seed + offset)["root"] for offset in (0, 2, 4, 6)]  # These have neither events nor limits.
+    root = next((one for one in roots if one["operations"][0]["kind"] == "call"), roots[0])
     nodes = list(nodes_of(root))
     is_retryable = dice.random() < 0.45
     for node in nodes:
@@ -28,9 +29,11 @@ def with_undos(seed):
             _add_drops(dice, node, [])
             node["options"] = {"deadline": dice.choice((1, 2, 5, 3600))} if dice.random() < 0.2 else {}
     root["options"]["ordering_key"] = ORDERING_KEY
+    has_deadline = any("deadline" in node.get("options", {}) for node in nodes)
+    root["is_unique"] = seed % 2 == 1 and not has_deadline and "replacement" not in root
     actions = [_action(dice, _ACTIONS) for _ in range(dice.randint(0, 5))]
     repairs = [[_action(dice, _REPAIRS), _action(dice, _ACTIONS)] for _ in range(dice.randint(1, 4))]
-    return {"seed": 4 * seed, "root": root, "after": None, "actions": actions, "repairs": repairs}
+    return {"seed": seed, "root": root, "after": None, "actions": actions, "repairs": repairs}
 
 
 def step_name(operation):
@@ -78,7 +81,7 @@ def _action(dice, kinds):
         "kind": dice.choice(kinds),
         "after": dice.randint(0, 3),
         "draw": dice.random(),
-        "is_of_root": dice.random() < 0.5,
+        "is_of_root": dice.random() < 0.4,
         "without_undo": dice.random() < 0.12,
         "is_overlapped": dice.random() < 0.6,
     }

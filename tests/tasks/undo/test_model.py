@@ -23,13 +23,13 @@ pytestmark = pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
 PART_SIZE = 5
 
 
-def run(program, *, strict=False):
+def run(program):
     """Run a program in memory, and return its ledger."""
     app = Celery("programs", broker="memory://", task_cls=DurableTask, set_as_current=False)
     ledger = Ledger(lambda: kit.now.timestamp())  # noqa: PLW0108 - the time changes
-    interpreter.register(app, lambda _name: ledger)
+    interpreter.register(app, lambda _name: ledger, is_unique=program["root"]["is_unique"])
     settings = Settings(mongo_url="mongodb://127.0.0.1:1", hints=False)
-    with closing(install(app, settings, strict=strict)), OutboxTest(app=app, bots={}, real_clock=False) as kit:
+    with closing(install(app, settings)), OutboxTest(app=app, bots={}, real_clock=False) as kit:
         return UndoDriver(kit, app, program, ledger, list).run()
 
 
