@@ -71,7 +71,7 @@ class WrappedError(Exception):
 
 
 def register(app, ledger_of, run_class=None, **options):
-    """`ledger_of` returns the ledger of the program that a node's or call's name belongs to. Tasks get `options`."""
+    """`ledger_of` returns the ledger of the program that a node's or call's name belongs to. Nodes get `options`."""
     run_class = run_class or Run
 
     def on_failure(_task, error, _task_id, args, *_):
@@ -99,12 +99,14 @@ def register(app, ledger_of, run_class=None, **options):
     def key(call):
         return call["name"].partition("-")[0]
 
-    shared = {"bind": True, "shared": False, "default_retry_delay": 0.2, "max_retries": MAX_RETRIES, **options}
+    shared = {"bind": True, "shared": False, "default_retry_delay": 0.2, "max_retries": MAX_RETRIES}
     retrying = {**shared, "autoretry_for": (Exception,)}
     for name, function in (("node", run), ("async_node", run_async)):
         for prefix, limit in (("", None), ("limited_", LIMIT)):
-            app.task(function, name=prefix + name, on_failure=on_failure, limit=limit, **shared)
-            app.task(function, name=f"{prefix}retrying_{name}", on_failure=on_failure, limit=limit, **retrying)
+            app.task(function, name=prefix + name, on_failure=on_failure, limit=limit, **shared, **options)
+            app.task(
+                function, name=f"{prefix}retrying_{name}", on_failure=on_failure, limit=limit, **retrying, **options
+            )
     app.task(keyed, name="ordered", ordering_key=key, **retrying)
     app.task(keyed, name="unique", unique_key=key, **retrying)
     app.task(keyed, name="debounced", unique_key=key, debounce=0.3, **{**retrying, "default_retry_delay": 3})

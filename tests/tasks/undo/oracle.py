@@ -122,8 +122,10 @@ class _Judge:
         return self.operations[name]["undo"]["on_failure"]
 
     def is_retryable(self, call, failure):
+        """If the outbox refuses an automatic retry, its own error ends the call, as `on_failure` shows."""
+        is_refused = self.entries[failure["index"] + 1].get("error") == "InvalidInputError"
         held = self.held(call, failure)
-        return failure["is_own"] or not held or not all(map(self.is_for_failures, held))
+        return failure["is_own"] or is_refused or not held or not all(map(self.is_for_failures, held))
 
     def stops(self, call, moment):
         """Return the changes that may have stopped a call. A restart stops the calls that it forgets."""
