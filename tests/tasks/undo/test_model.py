@@ -21,6 +21,7 @@ from tests.tiers import seeds
 pytestmark = pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
 
 PART_SIZE = 5
+SEEDS_WITH_SEVERAL_UNDOS = [27]
 
 
 def run(program):
@@ -48,7 +49,12 @@ def judged(chosen):
     return broken
 
 
-@pytest.mark.parametrize("part", seeds(quick=2, long=38, soak=960))
+@pytest.mark.parametrize("part", seeds(quick=1, long=39, soak=960))
 def test_a_sample_of_programs_keeps_the_rules(caplog, part):
     caplog.set_level(logging.CRITICAL, logger="celery")
     assert judged(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
+
+
+@pytest.mark.parametrize("seed", SEEDS_WITH_SEVERAL_UNDOS)
+def test_a_call_with_several_undos_keeps_the_rules(seed):
+    assert judged([seed]) == {}
