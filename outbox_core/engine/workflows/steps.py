@@ -165,9 +165,9 @@ class Undo:
     held_keys: tuple[str, ...] = ()
     """The ordering keys of the task and of those that wait for it."""
 
-    def dropped(self) -> Undo:
-        """Return the undo as dropped."""
-        return Undo(self.name, self.use)
+    def dropped(self, *, is_after_step: bool) -> Undo:
+        """Return the undo as dropped. It keeps the number of its step only if that step has run."""
+        return Undo(self.name, self.use, self.step_number if is_after_step else 0)
 
     def document(self) -> dict[str, object]:
         """Return its stored form."""

@@ -49,9 +49,17 @@ class UndoingStepLog(StoredStepLog):
             steps_so_far = self._numbers.count(name)
             if use <= steps_so_far:
                 self._late_undo = name
-            if (name, use) not in self._undo_positions:
+            position = self._undo_positions.get((name, use))
+            if position is None or self._is_needed_again(self._undos[position]):
                 self._add(self._new_undo(name, use, steps_so_far + 1, signature, on_failure=on_failure))
             self._droppable.append(self._undo_positions[name, use])
+
+    def _is_needed_again(self, undo: Undo) -> bool:
+        """Return whether an undo was dropped after a step that will be repeated, as after `--from-start`."""
+        if undo.signature or not undo.step_number:
+            return False
+        key = (undo.name, undo.step_number)
+        return key not in self._steps and all(step.key != key for step in self._workflow.set_aside)
 
     def _new_undo(self, name: str, use: int, number: int, signature: Any, *, on_failure: bool) -> Undo:
         request = self.task.request
@@ -61,8 +69,7 @@ class UndoingStepLog(StoredStepLog):
 
     def _add(self, undo: Undo) -> None:
         _require_room([*self._undos.values(), undo])
-        position = max(self._undos, default=-1) + 1
-        self._undo_positions[undo.name, undo.use] = position
+        position = self._undo_positions.setdefault((undo.name, undo.use), max(self._undos, default=-1) + 1)
         self._change_undo(position, undo)
 
     def drop_undo(self, name: str) -> None:
@@ -74,8 +81,9 @@ class UndoingStepLog(StoredStepLog):
             if position is None:
                 raise InvalidInputError(f"drop_undo: the task has no undo {name!r}")
             self._droppable.remove(position)
-            if self._undos[position].signature:
-                self._change_undo(position, self._undos[position].dropped())
+            undo = self._undos[position]
+            if undo.signature:
+                self._change_undo(position, undo.dropped(is_after_step=undo.step_number <= self._numbers.count(name)))
 
     def _require_running(self) -> None:
         if self.stopped is not None or self._closed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.undos import Undoing
 from outbox_core.events.transaction import retry_transaction
@@ -26,7 +27,6 @@ def have_calls_ended(run: ClaimedTask, task: StoredEffect) -> bool:
     effects = run.store.effects
     have_ended = True
     seen = {task.task_id}
-    undo_ids: set[str] = set()
     callers: Sequence[StoredEffect] = [task]
     while task_ids := sorted(set(_called_by(callers)) - seen):
         seen.update(task_ids)
@@ -37,12 +37,22 @@ def have_calls_ended(run: ClaimedTask, task: StoredEffect) -> bool:
                 run.announce(call.queue)
             called = [one for one in effects.relatives(task_ids) if one.members]
         have_ended &= not any(_may_still_work(one) or _may_be_retried(one) for one in called)
+        undos = _own_undos(run, called)
+        have_ended &= not any(undo.is_unfinished for undo in undos.values())
         # A task with an undo of its own leaves the tasks below it to that one.
-        with_own_undo = {one.task_id: one.undone_by for one in called if one.undone_by not in {"", run.effect.task_id}}
-        undo_ids.update(with_own_undo.values())
-        callers = [one for one in called if one.task_id not in with_own_undo and not _has_succeeded(one)]
-    undos = effects.relatives(sorted(undo_ids)) if undo_ids else ()
-    return have_ended and not any(undo.is_unfinished for undo in undos)
+        callers = [one for one in called if one.task_id not in undos and not _has_succeeded(one)]
+    return have_ended
+
+
+def _own_undos(run: ClaimedTask, tasks: Sequence[StoredEffect]) -> dict[str, StoredEffect]:
+    """Return the calls of `outbox.undo` that were stored for these tasks, by the id of the task.
+
+    A task without undos is marked by the undo of any task above it. That one may be waiting for `run`.
+    """
+    undo_ids = sorted({one.undone_by for one in tasks} - {"", run.effect.task_id})
+    undos = run.store.effects.relatives(undo_ids) if undo_ids else ()
+    task_ids = {one.task_id for one in tasks}
+    return {undo.place.parent: undo for undo in undos if undo.place and undo.place.parent in task_ids}
 
 
 def _called_by(callers: Iterable[StoredEffect]) -> Iterable[str]:
@@ -71,7 +81,7 @@ def _undo_failed(run: ClaimedTask, task_ids: Sequence[str], opened: OutboxTransa
     transaction = opened.transaction
     calls = []
     for task in filter(_may_be_retried, effects.relatives(task_ids, transaction)):
-        if task.has_undo and not task.skips_undo:
+        if task.has_undo and not task.skips_undo and task.outcome != DropReason.IGNORED:
             calls += Undoing(effects, run.entropy, transaction).start(task, task.queue)
         else:
             effects.mark_undone(transaction, task.effect_id, run.effect.task_id)

@@ -18,7 +18,7 @@ from tests.tasks.undo.oracle import coverage, violations
 from tests.tasks.undo.programs import with_undos
 from tests.tiers import seeds
 
-pytestmark = pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
+pytestmark = [pytest.mark.promise("T32"), pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")]
 
 PART_SIZE = 5
 SEEDS_WITH_SEVERAL_UNDOS = [27]

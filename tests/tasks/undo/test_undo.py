@@ -163,6 +163,22 @@ def test_a_call_whose_undos_were_all_dropped_stays_retryable(trips):
     assert (trips.change("retry").settled, trips.undone) == (1, [])
 
 
+@pytest.mark.parametrize("options", [{"from_start": True}, {"from_step": "room"}])
+def test_a_dropped_undo_is_added_again_if_an_operator_repeats_its_step(trips, options):
+    runs = []
+
+    def code(step):
+        runs.append(trips.book(step, "room"))
+        if len(runs) == 1:
+            step.drop_undo("room")
+        raise OSError
+
+    trips.start(code)
+    trips.change("retry", **options)
+    trips.settle()
+    assert trips.undone == [("room", "room-17")]
+
+
 def test_a_step_that_finishes_after_a_revocation_gives_its_result(trips):
     def code(step):
         step.add_undo("rent", trips.undo.s("rent"))
@@ -250,6 +266,30 @@ def test_a_caller_learns_of_the_end_after_the_undo(trips, then, error):
     trips.outbox.revoke("child")
     trips.settle()
     assert (trips.state, trips.done) == ("succeeded", [1])
+
+
+def test_a_called_task_does_not_wait_for_the_undo_of_its_caller(trips):
+    """The caller's undo runs first, and marks the failed task below the called one."""
+    charge = trips.define("charge", raising(OSError()))
+
+    def work(step):
+        trips.book(step, "inner")
+        with suppress(OSError):
+            step.call("charge", charge.s())
+        waiting(step)
+
+    child = trips.define("child", work, has_steps=True)
+    trips.start(lambda step: (trips.book(step, "outer"), step.call("child", child.s())))
+    trips.change("cancel")
+    trips.settle()
+    assert ([name for name, _ in trips.undone], trips.unfinished()) == (["inner", "outer"], [])
+
+
+def test_a_called_task_that_was_ignored_is_not_undone_with_its_caller(trips):
+    child = trips.define("child", lambda step: (trips.book(step, "inner"), raising(Ignore())()), has_steps=True)
+    trips.start(lambda step: (trips.book(step, "outer"), step.call("child", child.s())))
+    trips.settle()
+    assert trips.undone == [("outer", "outer-17")]
 
 
 def test_a_retried_caller_makes_a_new_call_instead_of_an_undone_one(trips):
