@@ -28,6 +28,9 @@ LAUNCH_KEYS = "#launch|"
 """The prefix of the ordering keys of launches that call a task."""
 
 MAX_PRIORITY = 255
+BULK_UNDO_RANK = MAX_PRIORITY + 1
+"""The rank of the work that undoes tasks which were stopped in bulk. It runs after work of every priority."""
+
 BACKFILL_RANK = 1_000
 """The rank of a backfill's work and of the calls of `outbox tasks again`. They run after work of every priority."""
 

@@ -125,12 +125,14 @@ class EffectWriter(Protocol):
         """
 
     def revoke(
-        self, task_ids: Sequence[str], *, terminate: bool = False, without_undo: bool = False
+        self, task_ids: Sequence[str], *, terminate: bool = False, without_undo: bool = False, in_bulk: bool = False
     ) -> Sequence[Revoked]:
         """Mark tasks as revoked if they are unfinished, or are replaced and still wait for their canvas.
 
         Waiting tasks become due, so that a worker drops them. With `terminate`, the runs of claimed tasks are ended.
         With `without_undo`, their undos are not called.
+
+        With `in_bulk`, the tasks get BULK_UNDO_RANK.
         """
 
     def revocation_times(self, effect_ids: Collection[str]) -> Mapping[str, datetime]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import split_key, task_key
 from outbox_core.engine.model import states
 from outbox_core.engine.model.effect import Revoked
+from outbox_core.engine.model.flow import BULK_UNDO_RANK
 from outbox_core.engine.model.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.engine.model.states import UNFINISHED, State
@@ -60,6 +61,7 @@ _FIELDS = [
     "merged_calls",
     "ordering_key",
     "position",
+    "rank",
     "undos",
     "has_undo",
     "without_undo",
@@ -85,23 +87,25 @@ class RelativeWrites(EffectCollections):
         return list(map(StoredEffect, self._read(self._with_ids(keys), fields, transaction)))
 
     def revoke(
-        self, task_ids: Sequence[str], *, terminate: bool = False, without_undo: bool = False
+        self, task_ids: Sequence[str], *, terminate: bool = False, without_undo: bool = False, in_bulk: bool = False
     ) -> Sequence[Revoked]:
+        marks = stop_marks(terminate=terminate, without_undo=without_undo)
+        if in_bulk:
+            marks.append({"$set": {"rank": BULK_UNDO_RANK}})
         rows = self.relatives(task_ids)
         written: set[str] = set()
         for _ in range(_REVOKE_ROUNDS):
             remaining = [row for row in rows if _is_open(row) and not (row.is_revoked and row.effect_id in written)]
             if not remaining:
                 break
-            self._mark_revoked(remaining, terminate=terminate, without_undo=without_undo)
+            self._mark_revoked(remaining, marks, terminate=terminate)
             written.update(row.effect_id for row in remaining)
             rows = self.relatives(task_ids)  # A revoked task starts no others, so this shows all of them.
         # An earlier call may have been interrupted before it reached a replaced task's canvas.
         return [_revoked(row) for row in rows if row.is_revoked and (row.effect_id in written or bool(row.replaced_by))]
 
-    def _mark_revoked(self, rows: Sequence[StoredEffect], *, terminate: bool, without_undo: bool = False) -> None:
+    def _mark_revoked(self, rows: Sequence[StoredEffect], marks: Sequence[dict[str, Any]], *, terminate: bool) -> None:
         """Mark tasks as revoked. A continued task ends at once, because no worker will claim it."""
-        marks = stop_marks(terminate=terminate, without_undo=without_undo)
         by_queue: dict[str, list[str]] = defaultdict(list)
         for row in rows:
             if not row.is_continued:
@@ -117,7 +121,7 @@ class RelativeWrites(EffectCollections):
         rows = self.relatives(task_ids)
         # A retry of their caller may have started the chain again.
         stopped = [row for row in rows if row.is_continued and not self._has_unfinished(row)]
-        self._mark_revoked(stopped, terminate=False)
+        self._mark_revoked(stopped, (), terminate=False)
         return [split_key(row.effect_id)[-1] for row in stopped]
 
     def close_replaced(self, task_ids: Sequence[str]) -> None:

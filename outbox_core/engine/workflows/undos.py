@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.causes import UNDOING
 from outbox_core.engine.model.effect import RESTORED, NewTask
-from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.flow import BULK_UNDO_RANK, OrderingKey
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
@@ -78,6 +78,7 @@ class Undoing:
             default_queue=task.default_queue,
             key=OrderingKey(task.ordering_key, blocks=False) if task.ordering_key else None,
             kept_position=task.key_position,
+            rank=BULK_UNDO_RANK if task.rank == BULK_UNDO_RANK else 0,
             trace={UNDOING: "1"},
             members=task.members if parts else (),
             place=Place(root=(place and place.root) or task.task_id, parent=task.task_id),

@@ -12,6 +12,7 @@ from outbox_core.admin.dead_letters import SettleReport, Settling, letter_of_eff
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.causes import UNDOING
+from outbox_core.engine.model.flow import BULK_UNDO_RANK
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.outcomes import CANCELLED
 from outbox_core.engine.model.states import State
@@ -21,7 +22,7 @@ from outbox_core.engine.workflows.ending import (
     revoking,
     storing_revoked,
 )
-from outbox_core.engine.workflows.undos import Undoing
+from outbox_core.engine.workflows.undos import Undoing, is_undo_due
 from outbox_core.engine.workflows.unread import report_unread_signals
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
@@ -56,6 +57,8 @@ class TaskAction(StrEnum):
 
 
 _LISTED_STEPS = 10
+_BULK_ROWS = 20
+"""The undos of a page of this many tasks wait behind other work, which thousands of them would otherwise delay."""
 _UNDOS_LEFT = "the undos of stopped tasks were left to finish; to stop one, give its id"
 _NOT_RUNNING = (TaskState.WAITING, TaskState.SCHEDULED, TaskState.RETRYING, TaskState.SUSPENDED, TaskState.PAUSED)
 UNFINISHED_STATES = (TaskState.RUNNING, *_NOT_RUNNING)
@@ -119,6 +122,8 @@ class _Stopped(NamedTuple):
     terminated: set[str]
     calls: list[NewTask]
     dependents: list[str]
+    undone_in_bulk: list[str]
+    """The tasks that depend on those whose undos wait behind other work."""
 
 
 class TaskChanger:
@@ -203,13 +208,19 @@ class TaskChanger:
             cancelled |= effects.cancel_replaced(transaction, replaced, self._request)
         running = set(effect_ids) - cancelled if self._action is TaskAction.TERMINATE else set()
         terminated = {one for one in running if effects.terminate(transaction, one, self._request)}
+        is_bulk = self._by_filter and len(rows) >= _BULK_ROWS
         undoing = Undoing(effects, entropy, transaction)
-        stopped = _Stopped(cancelled, terminated, [], [])
+        stopped = _Stopped(cancelled, terminated, [], [], [])
         # Read again, because a task may have made a call since it was listed.
         for task in effects.relatives(task_ids, transaction) if task_ids else ():
             if task.effect_id in cancelled:
                 queue = consumed_queue(task, workers)
-                stopped.calls.extend(undoing.start_if_due(task, queue, self._calls_after(task, queue)))
+                calls = undoing.start_if_due(task, queue, self._calls_after(task, queue))
+                if is_bulk and is_undo_due(task):
+                    stopped.calls.extend(replace(call, rank=BULK_UNDO_RANK) for call in calls)
+                    stopped.undone_in_bulk.extend(task.dependent_tasks)
+                    continue
+                stopped.calls.extend(calls)
             elif task.effect_id in terminated:
                 queue = consumed_queue(task, workers)
                 stopped.calls.extend(
@@ -228,17 +239,18 @@ class TaskChanger:
     def _follow_up(self, tenant: TenantStore, rows: Sequence[StoredEffect], stopped: _Stopped) -> None:
         """After the commit, revoke the dependent tasks and announce the stored calls."""
         self._terminated |= stopped.terminated
-        self._revoke(tenant, stopped.dependents)
+        self._revoke(tenant, stopped.dependents, in_bulk=False)
+        self._revoke(tenant, stopped.undone_in_bulk, in_bulk=True)
         for name in {call.queue for call in stopped.calls}:
             hint_queue(self._runtime.hints, tenant.tenant_id, name)
         signalled = [row for row in rows if row.effect_id in stopped.cancelled and row.has_received]
         if signalled:
             report_unread_signals(tenant, [row.task_id for row in signalled])
 
-    def _revoke(self, tenant: TenantStore, task_ids: Sequence[str]) -> None:
+    def _revoke(self, tenant: TenantStore, task_ids: Sequence[str], *, in_bulk: bool) -> None:
         """A stored call revokes them too, in case this process ends first."""
         if task_ids:
-            how = {"terminate": self._request.terminate, "without_undo": self._request.without_undo}
+            how = {"terminate": self._request.terminate, "without_undo": self._request.without_undo, "in_bulk": in_bulk}
             revoke = partial(revoke_tasks, self._store, self._runtime, task_ids, tenant.tenant_id, **how)
             with_retries(self._runtime, revoke)
 

@@ -12,7 +12,7 @@ from celery.exceptions import (
 
 from outbox_core.common.redaction import REDACTED, redact_arguments, redact_value
 from outbox_core.engine.model.call_messages import read_message
-from outbox_core.engine.model.flow import BACKFILL_RANK
+from outbox_core.engine.model.flow import MAX_PRIORITY
 from outbox_core.tasks.internals import TIME_LIMITS
 from outbox_core.tasks.sending.calls import RANK
 from outbox_core.tasks.sql.uses import raise_refusal
@@ -85,8 +85,8 @@ class RunRetry:
         effect = self._run.effect
         options["tenant"] = effect.tenant_id
         options["retries"] = (options.get("retries") or 0) + self._earlier_retries
-        if effect.rank == BACKFILL_RANK:
-            options[RANK] = BACKFILL_RANK
+        if effect.rank > MAX_PRIORITY:  # No priority stands for it.
+            options[RANK] = effect.rank
         if self._run.call.debounce_key:
             self._new_arguments = repr((list(args or ()), kwargs or {})) != self._arguments
         if self._steps.log is not None:

@@ -55,16 +55,18 @@ def revoke_tasks(
     *,
     terminate: bool = False,
     without_undo: bool = False,
+    in_bulk: bool = False,
 ) -> list[Revoked]:
     """Revoke tasks of one tenant or of any, and return those that were unfinished.
 
     `terminate` and `without_undo` also apply to their replacements and the tasks that they wait for, at any depth.
+    So does `in_bulk`, with which workers drop and undo the tasks after their other work.
     """
     if not task_ids:
         return []
     revoke_unwritten(task_ids, tenant_id)
     task_ids = [*task_ids, *calls_known_as(set(task_ids), tenant_id)]
-    revoke = partial(_revoke, store, runtime, terminate=terminate, without_undo=without_undo)
+    revoke = partial(_revoke, store, runtime, terminate=terminate, without_undo=without_undo, in_bulk=in_bulk)
     revoked = revoke(task_ids, tenant_id)
     remaining = [*revoked, *(_stopped_earlier(store, task_ids, tenant_id, revoked) if terminate else ())]
     seen = {(task.tenant_id, task.task_id) for task in remaining}

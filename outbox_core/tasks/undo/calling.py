@@ -47,7 +47,10 @@ def call_undos(self: Any, task_id: str) -> None:
 
 def _await_called_tasks(self: Any, run: ClaimedTask, task: StoredEffect) -> None:
     """Retry until they have ended. A task that has failed has not revoked those that it was waiting for."""
-    revoke_tasks(self.app.outbox.store, run.runtime, task.dependent_tasks, task.tenant_id)
+    awaited = run.store.effects.relatives(task.dependent_tasks) if task.dependent_tasks else ()
+    stopped = {one.task_id for one in awaited if one.is_revoked or not (one.is_unfinished or one.is_continued)}
+    if not stopped.issuperset(task.dependent_tasks):
+        revoke_tasks(self.app.outbox.store, run.runtime, task.dependent_tasks, task.tenant_id)
     if not have_calls_ended(run, task):
         waited = (run.now() - run.effect.created_at).total_seconds()
         reason = TransientError(f"a task that {task.task_id} has called, or its undo, has not ended")

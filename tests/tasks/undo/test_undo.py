@@ -357,6 +357,21 @@ def test_a_repeated_cancellation_of_everything_leaves_the_undos(trips, action):
     assert (trips.done, trips.unfinished()) == (["released"], [])
 
 
+@pytest.mark.parametrize(("count", "undone_first"), [(20, 0), (1, 2)])
+def test_the_undos_of_a_cancellation_in_bulk_wait_behind_other_work(timed, kit, count, undone_first):
+    trips = Trips(timed)
+    child = trips.define("child", lambda step: (trips.book(step, "inner"), step.wait_for("go")), has_steps=True)
+    trips.release(lambda step: (trips.book(step, "outer"), step.call("child", child.s())))
+    for _ in range(count):
+        trips.task.delay()
+    kit.drain_and_run_all()
+    trips.outbox.find_tasks(name="process").change("cancel", **OPERATOR)
+    effects = trips.outbox.store.database["trigger_effects"]
+    first = effects.count_documents({"state": "pending", "bot_id": {"$in": ["child", "outbox.undo"]}, "rank": 0})
+    kit.run_for("1m")
+    assert (first, len(trips.undone), trips.unfinished()) == (undone_first, 2 * count, [])
+
+
 # Bad input
 
 MISTAKES = {
