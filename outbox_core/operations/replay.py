@@ -132,11 +132,21 @@ class PageSettler:
             without_steps = StoredEffect({"_id": row.effect_id, "created_at": row.created_at, "message": row.message})
             if row.undone_by:
                 unfit[row.effect_id] = "it was undone, so it cannot run again; cancel it, and call the task again"
+            elif name := self._forgotten_for_undo(row):
+                unfit[row.effect_id] = f"its undo needs the result of step {name!r}; retry it as it is, or cancel it"
             elif is_stored_call_expired(without_steps if self._request.from_start else row, now):
                 unfit[row.effect_id] = "it has expired, so it would not run; cancel it, and call the task again"
             elif applies(revocations.get(row.call_key), row.created_at):
                 unfit[row.effect_id] = "it was revoked; cancel it, or retry it by its id"
         return unfit
+
+    def _forgotten_for_undo(self, task: StoredEffect) -> str:
+        """Return the name of a finished step that the request would forget, although its work has an undo."""
+        request = self._request
+        undone = {undo.step_key for undo in task.undos}
+        forgotten = set(map(str, request.step_positions))
+        steps = [step for at, step in task.steps.items() if request.from_start or at in forgotten]
+        return next((step.name for step in steps if step.value and (step.name, step.number) in undone), "")
 
     def _effects(self, letters: Sequence[DeadLetter], reviews: Mapping[str, RetryReview]) -> SettleReport:
         """Settle failed effects in one transaction, or individually if the store rejects any of them."""

@@ -50,6 +50,11 @@ class UndoEntry:
         return stored_text(self.document, "signature")
 
     @property
+    def step_key(self) -> tuple[str, int] | None:
+        """The name and number of its step, or None if it was inherited from a replaced task."""
+        return (self.name, stored_count(self.document, "step_number")) if self.document.get("use") else None
+
+    @property
     def on_failure(self) -> bool:
         """Whether it also runs when the task fails."""
         return self.document.get("on_failure") is not False

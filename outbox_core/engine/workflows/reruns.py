@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.chord_writes import ChordReopened
 from outbox_core.engine.workflows.chords import check_call
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import DefinitiveError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -79,7 +79,7 @@ class Rerun:
             if task.was_stopped and not cause.operation:
                 continue
             if task.undone_by:
-                raise InvalidInputError(f"its task {task.task_id} was undone, so it cannot run again; use --from-start")
+                raise DefinitiveError(f"its task {task.task_id} has failed and was undone, so it cannot run again")
             if task.replaced_by:
                 replaced.append(task)
             elif task.has_failed:

@@ -45,6 +45,7 @@ from outbox_core.errors import (
     InvalidInputError,
     RetryLater,
     RetryLaterExceededError,
+    RunCancelledError,
     UnclearCommitError,
 )
 from outbox_core.tasks.canvas.backend import extend_backend
@@ -368,6 +369,8 @@ class Attempt:
             with failing_if_refused(self.run.effect):
                 self._result = self._check.call(body)
         except BaseException as error:  # The body may raise anything after a step has ended its run.
+            if isinstance(error, RunCancelledError) and self._steps.log is not None:
+                self._steps.log.await_undone_steps()
             reraise_shutdown(error)
             if self._steps.log is None:
                 raise

@@ -26,7 +26,7 @@ from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas.collecting import collected
 from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadlines
-from outbox_core.tasks.canvas.signatures import HELD_KEYS, SOLE_MEMBER, first_durable, held_keys, task_of
+from outbox_core.tasks.canvas.signatures import HELD_KEYS, SOLE_MEMBER, WITHIN_KEYS, first_durable, held_keys, task_of
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.steps.arguments import MAX_ITEMS, hash_arguments
@@ -68,6 +68,8 @@ def require_undo(app: Any, signature: Any, on_failure: object) -> None:
     if not isinstance(on_failure, bool):
         raise InvalidInputError(f"add_undo: on_failure must be True or False, not {on_failure!r:.80}")
     deadline_of(signature.options)
+    if option := next((name for name in ("task_id", "tenant") if name in signature.options), ""):
+        raise InvalidInputError(f"add_undo: the signature cannot have the option {option}")
     task = task_of(app, signature)
     called = signature.clone((None,))
     try:
@@ -101,6 +103,7 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     header = signature if is_group else [signature]
     request = (calling_task(task.app) or task).request
     held = [*held_keys({"chord": request.chord, "chain": request.chain}), effect.ordering_key]
+    held += signature.options.get(WITHIN_KEYS, ())
     options = {"serializer": task.serializer, HELD_KEYS: [key for key in held if key]}
     if not signature.subtask_type:
         options[SOLE_MEMBER] = True

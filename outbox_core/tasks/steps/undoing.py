@@ -34,6 +34,8 @@ class UndoingStepLog(StoredStepLog):
         self._undo_uses: Counter[str] = Counter()
         self._droppable = [at for at, undo in sorted(self._undos.items()) if not undo.use]
         """The positions of the inherited undos and of those that this run has added, unless it has dropped them."""
+        self._newest_undos: dict[str, int] = {}
+        """For each name, the number of the step of the undo that this run has last added, unless it has dropped it."""
         self._unwritten: dict[int, Undo] = {}
         self._writing = threading.Lock()
         self._late_undo = ""
@@ -49,17 +51,25 @@ class UndoingStepLog(StoredStepLog):
             steps_so_far = self._numbers.count(name)
             if use <= steps_so_far:
                 self._late_undo = name
+            if self._newest_undos.get(name) == steps_so_far + 1:
+                raise InvalidInputError(
+                    f"add_undo({name!r}): an earlier undo still waits for the next step of this name; "
+                    "give each undo and its step their own name"
+                )
             position = self._undo_positions.get((name, use))
-            if position is None or self._is_needed_again(self._undos[position]):
+            if position is None or self._is_open(self._undos[position]):
                 self._add(self._new_undo(name, use, steps_so_far + 1, signature, on_failure=on_failure))
             self._droppable.append(self._undo_positions[name, use])
+            self._newest_undos[name] = steps_so_far + 1
 
-    def _is_needed_again(self, undo: Undo) -> bool:
-        """Return whether an undo was dropped after a step that will be repeated, as after `--from-start`."""
-        if undo.signature or not undo.step_number:
-            return False
+    def _is_open(self, undo: Undo) -> bool:
+        """Return whether an undo's step is still to be done, so that this run's signature replaces the stored one.
+
+        That revives an undo which was dropped after a step that will be repeated, as after a retry.
+        """
         key = (undo.name, undo.step_number)
-        return key not in self._steps and all(step.key != key for step in self._workflow.set_aside)
+        has_outcome = key in self._steps or any(step.key == key for step in self._workflow.set_aside)
+        return bool(undo.step_number) and not has_outcome
 
     def _new_undo(self, name: str, use: int, number: int, signature: Any, *, on_failure: bool) -> Undo:
         request = self.task.request
@@ -68,9 +78,11 @@ class UndoingStepLog(StoredStepLog):
         return Undo(name, use, number, encoded, on_failure=on_failure, held_keys=tuple(filter(None, keys)))
 
     def _add(self, undo: Undo) -> None:
-        _require_room([*self._undos.values(), undo])
-        position = self._undo_positions.setdefault((undo.name, undo.use), max(self._undos, default=-1) + 1)
-        self._change_undo(position, undo)
+        position = self._undo_positions.get((undo.name, undo.use), max(self._undos, default=-1) + 1)
+        _require_room((self._undos | {position: undo}).values())
+        self._undo_positions[undo.name, undo.use] = position
+        if undo != self._undos.get(position):
+            self._change_undo(position, undo)
 
     def drop_undo(self, name: str) -> None:
         """Drop the latest undo of this name. It stays stored, so that a later run does not add it again."""
@@ -81,6 +93,7 @@ class UndoingStepLog(StoredStepLog):
             if position is None:
                 raise InvalidInputError(f"drop_undo: the task has no undo {name!r}")
             self._droppable.remove(position)
+            self._newest_undos.pop(name, None)
             undo = self._undos[position]
             if undo.signature:
                 self._change_undo(position, undo.dropped(is_after_step=undo.step_number <= self._numbers.count(name)))
@@ -103,6 +116,11 @@ class UndoingStepLog(StoredStepLog):
 
     def _write_undos(self, changes: dict[int, Undo], *, has_undo: bool) -> None:
         self._patiently(partial(self.run.store.effects.record_undos, self.run.claim, changes, has_undo=has_undo))
+
+    def await_undone_steps(self) -> None:
+        """Wait for the steps in progress if the task has undos, which must follow a thread that cannot be ended."""
+        if any(undo.signature for undo in self._undos.values()):
+            self.close()
 
     def record_caught(self) -> None:
         """Also store the undos."""

@@ -28,10 +28,10 @@ class UndoSignatures:
         self._serializer = serializer
         self._steps = {step.key: step for step in (*workflow.set_aside, *workflow.steps.values())}
 
-    def of(self, undo: Undo) -> Any:
+    def of(self, undo: Undo, held_key: str) -> Any:
         """Return the signature to call. It needs none of the ordering keys that are held until it has ended."""
         stored = signature(self._decoded(undo.signature), app=self._app)
-        return stored.clone((self._result(undo),)).set(**{WITHIN_KEYS: undo.held_keys})
+        return stored.clone((self._result(undo),)).set(**{WITHIN_KEYS: [*undo.held_keys, held_key]})
 
     def _result(self, undo: Undo) -> Any:
         if not undo.use:

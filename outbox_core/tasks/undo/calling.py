@@ -68,7 +68,7 @@ def _call(self: Any, signatures: UndoSignatures, undo: Undo) -> Exception | None
     """Call an undo, and wait for it. Returns the error if no task was stored for it."""
     steps = self.attempt.steps()
     try:
-        signature = signatures.of(undo)
+        signature = signatures.of(undo, self.attempt.run.effect.ordering_key)
     except TransientError:
         raise
     except Exception as error:  # noqa: BLE001 - decoders are user code

@@ -62,6 +62,7 @@ _WORKER_MODULES = (
     "worker.celery.step",
     "tasks.periodic.entries",
     "tasks.running.revoking",
+    "tasks.undo.calling",
     "lifecycle.poll",
     "lifecycle.ticks",
     "operations.limits.reading",

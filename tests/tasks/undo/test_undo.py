@@ -241,7 +241,48 @@ def test_a_canvas_cannot_replace_a_task_with_an_undo(trips):
     assert (trips.done, trips.undone) == ([], [])
 
 
+def test_an_undo_has_the_arguments_of_the_run_that_does_its_step(trips):
+    regions = ["eu", "us"]
+
+    def code(step):
+        region = regions.pop(0)
+        step.add_undo("rent", trips.undo.s(region), on_failure=False)
+        step.run("rent", lambda: {"us": "machine"}[region])
+        step.wait_for("never")
+
+    trips.start(code)
+    trips.change("retry")
+    trips.change("cancel")
+    trips.settle()
+    assert trips.undone == [("us", "machine")]
+
+
+@pytest.mark.parametrize("options", [{"from_start": True}, {"from_step": "room"}])
+def test_a_retry_may_not_forget_the_result_that_an_undo_needs(trips, options):
+    trips.start(lambda step: (trips.book(step, "room", on_failure=False), 1 / 0))
+    assert "its undo needs the result of step 'room'" in "".join(trips.change("retry", **options).failures.values())
+
+
 # Callers and keys
+
+
+def test_a_caller_that_cannot_repeat_its_undone_task_is_undone(flows):
+    trips = Trips(flows, autoretry_for=(KeyError,), default_retry_delay=0)
+    child = trips.define("child", lambda step: (trips.book(step, "inner"), {}["stock"]), has_steps=True)
+    trips.start(lambda step: (trips.book(step, "outer"), step.call("both", group(flows.value.s(1), child.s()))))
+    trips.settle()
+    assert (trips.state, [name for name, _ in trips.undone]) == ("failed", ["inner", "outer"])
+
+
+def test_an_undo_cannot_wait_for_the_key_of_a_task_that_waits_for_it(flows):
+    trips = Trips(flows, ordering_key=lambda: "order")
+    keyed = trips.define("keyed", lambda: None, ordering_key=lambda: "order")
+    undo = trips.define("nested", lambda step, _: step.call("keyed", keyed.s()), has_steps=True)
+    child = trips.define("child", lambda step: (step.add_undo("work", undo.s()), 1 / 0), has_steps=True)
+    trips.start(lambda step: step.call("child", child.s()))
+    trips.settle()
+    assert (trips.state, trips.unfinished()) == ("failed", [])
+    assert "holds this ordering key" in next(iter(trips.outbox.find_tasks(name="nested"))).error
 
 
 def test_a_called_task_is_undone_before_its_caller(trips):
@@ -347,12 +388,13 @@ def test_an_undo_whose_task_is_gone_fails_visibly_after_the_others(trips):
 @pytest.mark.parametrize("action", ["cancel", "terminate"])
 def test_a_repeated_cancellation_of_everything_leaves_the_undos(trips, action):
     slow = trips.define("slow", lambda step, _: (step.wait_for("go"), trips.do(step, "released")), has_steps=True)
-    trips.start(lambda step: (step.add_undo("rent", slow.s().set(task_id="undo")), step.wait_for("never")))
+    trips.start(lambda step: (step.add_undo("rent", slow.s()), step.wait_for("never")))
     for _ in range(2):
         report = trips.outbox.find_tasks(tenant="default").change(action, **OPERATOR)
         trips.settle()
     assert (report.settled, report.failed, len(report.warnings)) == (0, 0, 1)
-    trips.outbox.signal("undo", "go")
+    (undo,) = trips.outbox.find_tasks(name="slow")
+    trips.outbox.signal(undo.task_id, "go")
     trips.settle()
     assert (trips.done, trips.unfinished()) == (["released"], [])
 
@@ -381,6 +423,11 @@ MISTAKES = {
     "on_failure": (lambda trips, step: step.add_undo("pay", trips.undo.s("a"), on_failure="no"), "True or False"),
     "inside a step": (lambda trips, step: step.run("a", step.add_undo, "pay", trips.undo.s("a")), "cannot be inside"),
     "no parameter": (lambda trips, step: step.add_undo("pay", trips.task.s()), "as its first argument"),
+    "fixed id": (lambda trips, step: step.add_undo("pay", trips.undo.s("a").set(task_id="u")), "option task_id"),
+    "two for one step": (
+        lambda trips, step: [step.add_undo("pay", trips.undo.s(name)) for name in "ab"],
+        "an earlier undo still waits",
+    ),
     "unknown name": (lambda _, step: step.drop_undo("pay"), "has no undo 'pay'"),
     "after its step": (
         lambda trips, step: (step.run("pay", int), step.add_undo("pay", trips.undo.s("a"))),
