@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.tasks.running.handler import Handler
 
 _LONGEST_RUN_S = 2.0
 """After this time, the remaining tasks get a new call, so that slow receivers reach no time limit together."""
@@ -48,7 +47,7 @@ def announce_cancelled(outbox: Any, run: ClaimedTask, task_ids: Sequence[str]) -
         signals.task_revoked.send(handler.task, request=request, terminated=False, signum=None, expired=False)
 
 
-def _request(outbox: Any, run: ClaimedTask, handler: Handler, task: StoredEffect) -> Context:
+def _request(outbox: Any, run: ClaimedTask, handler: Any, task: StoredEffect) -> Context:
     """Return a task's request. It has only the id if the call was erased or cannot be read."""
     try:
         job = replace(run.job, effect=decode_as_claimed(task))
