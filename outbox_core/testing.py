@@ -19,7 +19,6 @@ from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.limits.admission import Admission
-from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import LIVE, State
@@ -365,7 +364,7 @@ class OutboxTest:
         """Return when calls, deadlines and observers are due, without the held calls whose ids are in `unless_held`."""
         stored = self._stored_effects()
         effects = [one for one in stored if not (one.effect_id in unless_held and _is_held(one))]
-        deadlines = [one.document.get(DEADLINE_AT) for one in stored if one.is_unfinished or one.is_continued]
+        deadlines = [one.deadline_at for one in stored if one.is_unfinished or one.is_continued]
         return [*filter(None, [*map(_due, effects), *deadlines]), *self._observer_retries()]
 
     def _observer_retries(self) -> list[datetime]:

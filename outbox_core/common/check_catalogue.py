@@ -218,6 +218,7 @@ class Check(Enum):
         Stage.CALL,
         "The undo does not get the step's result, and is missing if the task is stopped during the step.",
         "Call `add_undo` before the step.",
+        "0.7",
     )
     RECEIPT_ARGUMENTS_CHANGED = (
         "receipt-arguments-changed",

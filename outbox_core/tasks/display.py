@@ -55,8 +55,8 @@ def hidden_in_task(effect: StoredEffect) -> list[str]:
         if step.value:
             hidden += hidden_in_step(step.name, step.value)
     for undo in effect.undos:
-        if result := undo.document.get("result"):
-            hidden += hidden_in_step(undo.name, result)
+        if undo.result:
+            hidden += hidden_in_step(undo.name, undo.result)
     return hidden
 
 

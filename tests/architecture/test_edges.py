@@ -61,6 +61,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/result_polling.py",
     "outbox_core/tasks/running/attempt.py",
     "outbox_core/tasks/running/batch.py",
+    "outbox_core/tasks/running/cancelled.py",
     "outbox_core/tasks/running/handler.py",
     "outbox_core/tasks/running/named.py",
     "outbox_core/tasks/running/run_steps.py",

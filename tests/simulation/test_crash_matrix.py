@@ -41,7 +41,6 @@ NOT_STRUCK = {
     "limiters.due_tenants": "it follows `survey` with no write between, and only orders the tenants",
     "limiters.with_live_work": "it precedes a claim with no write between, and only orders the tenants",
     "effects.is_uncommitted": "it only decides how long a revocation waits for live workers",
-    "effects.estimated_now": "only a retry of failed tasks reads it, before its first write",
     "effects.next_due": FOR_PEOPLE,
     "effects.key_holder": FOR_PEOPLE,
     "effects.limiter": FOR_PEOPLE,

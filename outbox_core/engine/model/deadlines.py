@@ -61,12 +61,6 @@ def stored_deadline(document: Mapping[str, Any]) -> Deadline | None:
     return Deadline(length_ms) if isinstance(length_ms, int) else None
 
 
-def has_passed_deadline(document: Mapping[str, Any], now: datetime) -> bool:
-    """Return whether a task's deadline has passed, and has not been dealt with."""
-    at = document.get(DEADLINE_AT)
-    return isinstance(at, datetime) and at <= now
-
-
 def inherited_deadline(replaced: Mapping[str, Any], successor: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of the earlier deadline of a replaced task and of the task that takes over its id."""
     having = [one for one in (replaced, successor) if isinstance(one.get(DEADLINE_AT), datetime)]

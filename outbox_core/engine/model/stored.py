@@ -16,6 +16,7 @@ from outbox_core.common.payload import stored_count, stored_ids, stored_text, st
 from outbox_core.engine.keys.named import Named, read_named
 from outbox_core.engine.keys.staged import EVENTS_KEY, UNMERGED, StagedKey
 from outbox_core.engine.model.causes import CAUSE, SOURCE
+from outbox_core.engine.model.deadlines import DEADLINE_AT, Deadline, stored_deadline
 from outbox_core.engine.model.effect import LAUNCH, SUSPECT_ATTEMPTS, TASK, FirstCall, Origin
 from outbox_core.engine.model.matches import call_id_of
 from outbox_core.engine.model.outcomes import (
@@ -564,6 +565,18 @@ class StoredEffect:
     def waiting_calls(self) -> list[StepEntry]:
         """The steps that wait for the tasks which they have called."""
         return [step for step in self.steps.values() if step.children and not step.error]
+
+    # Its deadline
+
+    @property
+    def deadline_at(self) -> datetime | None:
+        """When it is terminated, unless that has been dealt with."""
+        return stored_time(self.document, DEADLINE_AT)
+
+    @property
+    def deadline(self) -> Deadline | None:
+        """The deadline that it was called with, for a new call."""
+        return stored_deadline(self.document)
 
     # Its undos
 

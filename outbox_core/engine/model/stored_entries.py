@@ -50,6 +50,11 @@ class UndoEntry:
         return stored_text(self.document, "signature")
 
     @property
+    def result(self) -> str:
+        """The encoded result of its step, if it was inherited from a replaced task."""
+        return stored_text(self.document, "result")
+
+    @property
     def step_key(self) -> tuple[str, int] | None:
         """The name and number of its step, or None if it was inherited from a replaced task."""
         return (self.name, stored_count(self.document, "step_number")) if self.document.get("use") else None

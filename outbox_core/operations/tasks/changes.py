@@ -282,8 +282,9 @@ def _results_by_queue(rows: Sequence[StoredEffect], workers: Sequence[Worker]) -
     """Each service has its own result backend."""
     by_queue = defaultdict(list)
     for row in rows:
-        if row.is_task or row.is_match:
-            by_queue[consumed_queue(row, workers)].append(_result_of(row))
+        task_id, name, reply_to = _result_of(row)
+        if row.is_task or (row.is_match and reply_to is not None):  # A match has no request for `task_revoked`.
+            by_queue[consumed_queue(row, workers)].append([task_id, name, reply_to])
     return by_queue
 
 

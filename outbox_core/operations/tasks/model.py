@@ -6,10 +6,9 @@ from dataclasses import dataclass
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.common.payload import stored_text, stored_time
+from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
 from outbox_core.engine.model.call_messages import read_message
-from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import LAUNCH, TASK
 from outbox_core.engine.model.outcomes import DISCARDED
 from outbox_core.engine.model.stored_queues import queue_label
@@ -151,7 +150,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
         error_step=one_line(effect.error_step) if has_error else "",
         held_at=one_line(effect.open_wait.held_at) if effect.open_wait and state is TaskState.SUSPENDED else "",
         undone=bool(effect.undone_by),
-        deadline=stored_time(effect.document, DEADLINE_AT),
+        deadline=effect.deadline_at,
     )
 
 

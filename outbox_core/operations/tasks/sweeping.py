@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.ids import effect_label
-from outbox_core.engine.model.deadlines import DEADLINE_PASSED, has_passed_deadline
+from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.workflows.undos import Undoing, is_undo_due
 from outbox_core.errors import ContentionError, OutboxError, UnreachableError
@@ -78,7 +78,7 @@ def _terminate(store: Store, runtime: Runtime, now: datetime, tenant: TenantStor
     request = operator_request("outbox", DEADLINE_PASSED, runtime.entropy.token())
     with open_transaction(tenant, runtime) as opened:
         tasks = tenant.effects.stored(effect_ids, opened.transaction).values()
-        late = [task for task in tasks if has_passed_deadline(task.document, now)]
+        late = [task for task in tasks if task.deadline_at is not None and task.deadline_at <= now]
         if unfinished := [task for task in late if task.is_unfinished or task.is_continued]:
             TaskChanger(store, runtime, TaskAction.TERMINATE, request).cancel_in(opened, tenant, unfinished)
         opened.commit()

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.call_messages import ENCODED, read_message
 from outbox_core.engine.model.chunks import KEPT, LARGE, OUTLINED_ARGS
-from outbox_core.engine.model.deadlines import stored_deadline
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import BACKFILL_RANK, OrderingKey
 from outbox_core.engine.model.outcomes import DELIVERED
@@ -49,7 +48,7 @@ def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
         queue=effect.queue if has_own_limit else broker_queue(effect.queue),
         default_queue=effect.default_queue,
         rank=BACKFILL_RANK,
-        deadline=stored_deadline(effect.document),
+        deadline=effect.deadline,
         key=OrderingKey(effect.ordering_key, effect.blocks_when_failed) if effect.ordering_key else None,
         # An operator has asked for this call, so it runs even if its subscription is gone.
         origin=origin._replace(dependent=False) if origin else None,

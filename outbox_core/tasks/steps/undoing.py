@@ -51,7 +51,7 @@ class UndoingStepLog(StoredStepLog):
             steps_so_far = self._numbers.count(name)
             if use <= steps_so_far:
                 self._late_undo = name
-            if self._newest_undos.get(name) == steps_so_far + 1:
+            if not signature.immutable and self._newest_undos.get(name) == steps_so_far + 1:
                 raise InvalidInputError(
                     f"add_undo({name!r}): an earlier undo still waits for the next step of this name; "
                     "give each undo and its step their own name"
@@ -60,7 +60,8 @@ class UndoingStepLog(StoredStepLog):
             if position is None or self._is_open(self._undos[position]):
                 self._add(self._new_undo(name, use, steps_so_far + 1, signature, on_failure=on_failure))
             self._droppable.append(self._undo_positions[name, use])
-            self._newest_undos[name] = steps_so_far + 1
+            if not signature.immutable:  # Otherwise it gets no result, so its step does not matter.
+                self._newest_undos[name] = steps_so_far + 1
 
     def _is_open(self, undo: Undo) -> bool:
         """Return whether an undo's step is still to be done, so that this run's signature replaces the stored one.

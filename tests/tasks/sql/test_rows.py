@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from outbox_core.engine.keys.named import Named
+from outbox_core.engine.model.deadlines import Deadline
 from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.workflows.chord_writes import ChordMember, ChordStarted, MemberAdded
@@ -38,6 +39,7 @@ FULL = replace(
     ),
     place=Place(root="r", parent="p", later=("a", "b")),
     trace={"traceparent": "00-1-2-01"},
+    deadline=Deadline(60_000),
 )
 ONLY_IN_MONGODB = {"is_staged", "expected", "calls_seen"}
 NOT_CARRIED = {
@@ -50,6 +52,7 @@ NOT_CARRIED = {
     "is_occurrence",  # So is a periodic call.
     "revoked",  # Only a follow-on has these two.
     "continues",
+    "kept_position",  # Only the call of an undo has this.
     "merged_calls",  # Calls are merged only in MongoDB.
     "chunks",  # They have rows of their own.
     "called_at",  # The relay works it out from the row's age.
@@ -86,6 +89,7 @@ CALL = '"tenant_id":"acme","task_id":"t","bot_id":"add","message":"{}"'
                 replace(
                     FULL,
                     default_queue="",
+                    deadline=None,
                     named=None,
                     chord_write=replace(FULL.chord_write, outer=()),
                     unique=replace(FULL.unique, caller=""),

@@ -444,7 +444,17 @@ def test_a_mistake_fails_the_task_before_its_work(timed, mistake, says):
     assert says in trips.error
 
 
-def test_without_strict_an_undo_after_the_last_step_warns(timed):
+def test_undo_after_step_passes_in_a_loop_that_adds_one_only_later(timed):
+    def code(step):
+        step.run("pay", int)
+        trips.book(step, "pay")
+
+    trips = Trips(timed)
+    trips.start(code)
+    assert trips.state == "succeeded"
+
+
+def test_undo_after_step_fires_at_the_end_and_without_strict_only_warns(timed):
     trips = Trips(timed, strict=False)
     with pytest.warns(OutboxWarning, match="undo-after-step"):
         trips.start(lambda step: (step.run("pay", int), step.add_undo("pay", trips.undo.s("pay"))))
