@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 _OTHER_GAP_S = 0.5
+_CHECK_EVERY = 10
 _KINDS = {"waiting": "that wait for a signal", "calling": "that wait for a task with an undo of its own"}
 
 
@@ -69,11 +70,12 @@ def _call_during_cancellation(stage: OutboxStage, sender: Celery, name: str, cou
             call = len(called)
             called[call] = time.time()
             sender.send_task("other", (call,), durable=True)
-            is_checked = cancellation.done() and call % 10 == 0
-            return is_checked and not _count(stage, {"bot_id": {"$ne": "other"}, "state": {"$ne": "done"}})
+            if not cancellation.done() or call % _CHECK_EVERY:
+                return False
+            cancellation.result()
+            return not _count(stage, {"bot_id": {"$ne": "other"}, "state": {"$ne": "done"}})
 
         wait_for(call_and_check, _OTHER_GAP_S)
-        cancellation.result()
     wait_for(lambda: len(_recorded(stage, "started")) >= len(called))
     return called
 

@@ -136,9 +136,9 @@ def _held_reasons(context: ExplainContext, effect: StoredEffect, wait: WaitSumma
     due = wait.next_try
     when = f"at {moment(due)}, in {span(due - context.now)}" if due and due > context.now else "by the next free worker"
     yield f"its code has taken another path since it began to wait, so the run was stopped; it is tried again {when}"
-    yield f"to keep the wait, roll back the release, or keep the old path with `self.step.patched`; see {_GUIDE}"
+    yield "if a query or the time decides whether it waits, put the test in a step, or use `self.step.now()`"
+    yield f"to keep the wait, keep the old path with `self.step.patched`, or roll back the release; see {_GUIDE}"
     yield f"to continue without the wait, use `{task_command('run', effect, '--accept-changes')}`"
-    yield "if a test decides whether it waits, as in `while not ready(): self.step.sleep(...)`, put the test in a step"
 
 
 def _refusal_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:

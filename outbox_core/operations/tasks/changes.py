@@ -17,6 +17,7 @@ from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.outcomes import CANCELLED
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue, large_queue
+from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.workflows.ending import (
     calls_after_operator,
     revoking,
@@ -24,7 +25,7 @@ from outbox_core.engine.workflows.ending import (
 )
 from outbox_core.engine.workflows.undos import Undoing, is_undo_due
 from outbox_core.engine.workflows.unread import report_unread_signals
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import ContentionError, InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain.steps import describe_steps, positions_from
 from outbox_core.operations.replay import PageSettler, with_retries
@@ -185,9 +186,18 @@ class TaskChanger:
         opened.on_commit(partial(self._follow_up, tenant, rows, stopped))
 
     def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
-        stopped = retry_transaction(tenant, self._runtime, partial(self._stop, tenant, rows, self._workers))
-        self._follow_up(tenant, rows, stopped)
-        return len(stopped.cancelled | stopped.terminated)
+        """A command that was killed may have left these tasks locked, until MongoDB aborts its transaction."""
+        clock = self._runtime.clock
+        unlocked_at = clock.monotonic() + LONGEST_TRANSACTION.total_seconds()
+        while True:
+            try:
+                stopped = retry_transaction(tenant, self._runtime, partial(self._stop, tenant, rows, self._workers))
+            except ContentionError:
+                if clock.monotonic() >= unlocked_at or self._runtime.stopping():
+                    raise
+            else:
+                self._follow_up(tenant, rows, stopped)
+                return len(stopped.cancelled | stopped.terminated)
 
     def _stop(
         self, tenant: TenantStore, rows: Sequence[StoredEffect], workers: Sequence[Worker], opened: OutboxTransaction

@@ -7,6 +7,8 @@ from celery import group
 from celery.exceptions import Ignore, TaskRevokedError
 
 from outbox_core import InvalidInputError, OutboxWarning
+from outbox_core.errors import WriteConflictError
+from outbox_core.stores.mongo.effects.changes import Changes
 from tests.tasks.steps.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T32")
@@ -412,6 +414,23 @@ def test_the_undos_of_a_cancellation_in_bulk_wait_behind_other_work(timed, kit, 
     first = effects.count_documents({"state": "pending", "bot_id": {"$in": ["child", "outbox.undo"]}, "rank": 0})
     kit.run_for("1m")
     assert (first, len(trips.undone), trips.unfinished()) == (undone_first, 2 * count, [])
+
+
+def test_a_cancellation_outlasts_the_transaction_of_a_killed_command(timed, monkeypatch):
+    trips = Trips(timed)
+    trips.start(booking(trips, waiting))
+    clock = trips.outbox.runtime.clock
+    unlocked_at = clock.monotonic() + 90
+    cancel_many = Changes.cancel_many
+
+    def locked(*args):
+        if clock.monotonic() < unlocked_at:
+            raise WriteConflictError("locked")
+        return cancel_many(*args)
+
+    monkeypatch.setattr(Changes, "cancel_many", locked)
+    assert trips.change("cancel").settled == 1
+    assert trips.undone == ALL
 
 
 # Bad input
