@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, cast
 
 from celery.exceptions import TaskPredicate
 
-from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.refunds import unused_by
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.engine.workflows.undos import UNDO
@@ -293,8 +293,7 @@ def _called_ids(caller: StoredEffect) -> list[str]:
 
 def _refund_start(task: DurableTask, run: ClaimedTask) -> None:
     """Give a run's start back to its rate limit, so that the run that replaces it need not wait."""
-    if admission := Admission.of(task.app.outbox.store, run.runtime, run.effect.queue):
-        admission.refund(run.effect.tenant_id, 1, run.now())
+    task.app.outbox.store.limiters.give_back(unused_by(run.runtime, run.job, run.now()))
 
 
 def _retried_error(task: DurableTask) -> Exception | None:

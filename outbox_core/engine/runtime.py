@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 from outbox_core.common.checks import Checks
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import Clock, Entropy, Interrupt
+from outbox_core.engine.limits.backlogs import Backlogs
 from outbox_core.engine.limits.controls import KnownControls
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.effect import LAUNCH, TASK
@@ -66,10 +67,11 @@ def no_scope(_name: str, _run_id: str) -> AbstractContextManager[None]:
 
 
 @lru_cache(maxsize=10_000)
-def _of_each_tenant(bot_id: str) -> Quota:
-    """Return a quota that limits nothing, for a batched task that has no limit.
+def unlimited_quota(bot_id: str) -> Quota:
+    """Return a quota that limits nothing, for a task that has no limit but still needs an admission.
 
-    Its calls need a permit only so that one worker claims a tenant's whole batch.
+    The calls of a batched task need a permit so that one worker claims a tenant's whole batch. Calls can also be parked
+    under a limit that the code no longer has.
     """
     return Quota(bot_id, per_tenant=True)
 
@@ -90,7 +92,7 @@ class EngineRuntime:
     interrupt: Interrupt = field(default_factory=Interrupt)
     """The means of enforcing time limits on the application's code."""
     limits: Limits = field(default_factory=Limits)
-    """The deployment's settings for sizes and times. For the rate or concurrency of a task, see `quota`."""
+    """The deployment's settings for sizes and times. For the rate or concurrency of a task, see `quotas`."""
     log_throttle: LogThrottle = field(default_factory=LogThrottle)
     """The filter that limits repeated alarms."""
     meters: Meters = field(default_factory=Meters)
@@ -105,6 +107,8 @@ class EngineRuntime:
     tasks: EngineTasks = field(default_factory=dict[str, EngineTask])
     controls: KnownControls = field(default_factory=KnownControls)
     """This process's copy of the holds and overrides that are stored for limits."""
+    backlogs: Backlogs = field(default_factory=Backlogs)
+    """What this process remembers between its claims from the stored queues with limits."""
     checks_without_app: Checks = field(default_factory=Checks)
 
     @property
@@ -152,13 +156,13 @@ class EngineRuntime:
         handler = self.handler(bot_id)
         return NO_FLOW if handler is None else handler.flow
 
-    def quota(self, bot_id: str) -> Quota | None:
-        """Return the limit of a bot or task without operators' overrides, or None if its calls need no permit."""
+    def quotas(self, bot_id: str) -> tuple[Quota, ...]:
+        """Return the limits of a bot or task without operators' overrides. It has none if its calls need no permit."""
         flow = self.flow(bot_id)
-        quota = flow.quota(bot_id)
-        if self.controls.stored.restricts(quota):
-            return quota
-        return _of_each_tenant(bot_id) if flow.batch else None
+        quotas = flow.quotas(bot_id)
+        if any(map(self.controls.stored.restricts, quotas)):
+            return quotas
+        return (unlimited_quota(bot_id),) if flow.batch else ()
 
     def declared_batches(self) -> dict[str, tuple[int, float]]:
         """Return the size and the wait in seconds of the batches of this process's bots and tasks."""
@@ -168,4 +172,4 @@ class EngineRuntime:
     def declared_quotas(self) -> dict[str, Quota]:
         """Return the limits that this process's code gives to its bots and tasks, by their ids."""
         flows = {bot_id: self.flow(bot_id) for bot_id in (*self.bot_ids(), *self.tasks.keys())}
-        return {bot_id: flow.quota(bot_id) for bot_id, flow in flows.items() if flow.limited}
+        return {bot_id: flow.quotas(bot_id)[0] for bot_id, flow in flows.items() if flow.limited}

@@ -139,7 +139,7 @@ class Endpoints(Gate):
 
     def _deferral(self, job: Job) -> Outcome:
         queue = job.effect.queue
-        if endpoint_of(queue) or not self._runtime.quota(limiter_key(queue)):
+        if endpoint_of(queue) or not self._runtime.quotas(limiter_key(queue)):
             return Rerouted(Placement(moved_queue(self.queue_of(job), broker_queue(queue)), job.effect.rank))
         # It must stay in the stored queue of its bot's limit.
         if remaining := self._remaining_hold(job):

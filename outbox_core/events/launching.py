@@ -291,7 +291,7 @@ def prepare_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Launch | 
             return waiting
 
     def hold(until: HoldTime) -> None:
-        hold_limit(stores(effect.tenant_id), bot.flow.quota(bot.bot_id), f"bot {bot.bot_id}", until, job.now())
+        hold_limit(stores(effect.tenant_id), bot.flow.quotas(bot.bot_id)[0], f"bot {bot.bot_id}", until, job.now())
 
     return Launch(
         bot=bot,

@@ -582,7 +582,7 @@ def _reason_to_wait(run: ClaimedTask, task: Any) -> str:
         return "paused"
     if not task.outbox_flow.limited:
         return ""
-    quota = task.outbox_flow.quota(task_bot_id(task.name))
+    quota = task.outbox_flow.quotas(task_bot_id(task.name))[0]
     hold = outbox_of(task).store.limiters.controls().hold(quota, run.effect.tenant_id)
     return "held" if hold.until > run.now() else ""
 

@@ -306,7 +306,7 @@ class DurableTask(Task):
 
         Under a limit per tenant, only this tenant is held. Raises ConfigurationError if the task has no limit.
         """
-        quota = self.outbox_flow.quota(task_bot_id(self.name))
+        quota = self.outbox_flow.quotas(task_bot_id(self.name))[0]
         has_limit = quota.limits or not is_no_rate(self.rate_limit)
         is_eager = self.request.is_eager
         if not has_limit and (is_eager or not outbox_of(self).store.limiters.controls().restricts(quota)):

@@ -177,7 +177,9 @@ class WorkerService:
     def _report_stale_overrides(self) -> None:
         """The polls keep a copy of the overrides, so this needs no command."""
         runtime = self.outbox.runtime
-        in_code = (runtime.flow(name).quota(name) for name in (*runtime.bots.ids(), *runtime.tasks.keys()))
+        in_code = (
+            quota for name in (*runtime.bots.ids(), *runtime.tasks.keys()) for quota in runtime.flow(name).quotas(name)
+        )
         for finding in stale_overrides(runtime.controls.stored, in_code):
             runtime.checks.report(finding.check, finding.subject, finding.detail)
 

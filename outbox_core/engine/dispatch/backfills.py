@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
+from outbox_core.engine.limits.survey import Source
 
 if TYPE_CHECKING:
     from outbox_core.engine.dispatch.due import Turn
@@ -38,7 +39,7 @@ class BackfillTurns:
         tenant_ids = [*turn.tenant_ids, *self._planner.waiting_tenants(queue)]
         if len(tenant_ids) == 1:
             return turn
-        live = self._store.limiters.with_live_work(queue, tenant_ids, self._default_queue)
+        live = self._store.surveys.with_live_work(Source(queue, self._default_queue), tenant_ids)
         if not live:
             return turn
         size = admission.group_size if admission else MAX_SHARED_TENANTS

@@ -25,6 +25,7 @@ from outbox_core.engine.dispatch.unrunnable import UnrunnableTasks
 from outbox_core.engine.limits.admitted import AdmittedClaims
 from outbox_core.engine.model.effect import Claim, DueEffect, Reservation
 from outbox_core.engine.model.flow import BACKFILL_RANK
+from outbox_core.engine.model.stored_queues import unparked_queue
 from outbox_core.engine.pauses.scopes import Scope, holds_tenant
 from outbox_core.engine.run.jobs import accept_claim
 from outbox_core.errors import OutboxError
@@ -203,7 +204,8 @@ class Claimer:
         active = [tenant_id for tenant_id in turn.tenant_ids if not holds_tenant(pauses.get(tenant_id, ()))]
         if not active:
             return
-        slowed = [work for work in self._held.slowdown().kinds if self._runtime.named_queue(work.queue) == turn.queue]
+        queue = unparked_queue(turn.queue)
+        slowed = [work for work in self._held.slowdown().kinds if self._runtime.named_queue(work.queue) == queue]
         has_slowed = any(work.tenant_id in active for work in slowed)
         if admission is not None:
             claim = self._admitted.claim(admission, turn, active, wanted, slowed)

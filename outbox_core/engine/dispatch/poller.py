@@ -182,12 +182,13 @@ class Poller:
         if any(peer.worker_id == self._runtime.worker for peer in polled.peers):
             self._pauses_until = sent_at + PAUSE_COPY_AGE.total_seconds()
         self.standby.end()
-        if self._closed.queues or any(one.delay_s < -self.patience_s for one in polled.waiting):
+        lines = self._closed.due_lines(polled, queues)
+        is_overdue = any(one.delay_s < -self.patience_s for one in polled.waiting)
+        if self._closed.queues or polled.lines or is_overdue:
             self.standby.note_work()
         self._peers.update(polled.peers)
-        claimable = replace(
-            polled, waiting=self._claimable([*polled.waiting, *polled.searched, *polled.joining_batches])
-        )
+        waiting = [*polled.waiting, *polled.searched, *polled.joining_batches, *lines]
+        claimable = replace(polled, waiting=self._claimable(waiting))
         self.on_waiting(claimable.waiting, thorough)
         for callback in self.on_polled:
             callback(claimable)

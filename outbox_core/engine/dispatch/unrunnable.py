@@ -124,7 +124,7 @@ class UnrunnableTasks:
         name = task_of(queue)
         if not (name and claim.more) or runtime.clock.monotonic() < self._return_at:
             return
-        if runtime.quota(name) or runtime.tasks.get(name) is None:
+        if runtime.quotas(name) or runtime.tasks.get(name) is None:
             return
         self._return_at = runtime.clock.monotonic() + POLL_S
         if not self._workers_with_task(queue).all_have_it:

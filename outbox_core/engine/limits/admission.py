@@ -1,44 +1,45 @@
 """Claim from a stored queue within its concurrency and rate limits.
 
-Such a claim is called an admission, and has three steps:
+Such a claim is called an admission, and has these steps:
 
-1. Read the limiters and some due effects, in a `Survey`. If no limit allows a start, nothing is claimed.
-2. Offer due effects to each limiter, which atomically grants permits for as many as its limit allows.
-3. Claim the effects that have received permits, and refund the rate for any that could not be claimed.
+1. Read the limiters that all effects need, some due effects and the due lines. If those limiters refuse, stop.
+2. Read the first calls of the tenants whose turn it is, and their other limiters; see `candidates.py`.
+3. Choose the calls that all their limiters allow; see `choice.py`.
+4. Take their permits, claim them, and give back what was not used; see `permits.py`.
+5. Reserve turns for the calls that must wait, and park those whose key is full; see `tickets.py` and `parking.py`.
 
-A worker that dies between steps 2 and 3 leaves permits without claims, and these expire after RESERVED_FOR.
+A worker that dies during step 4 leaves permits without claims, and these expire after RESERVED_FOR. If step 5 is lost,
+the next claim repeats it.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
-from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING
 
-from outbox_core.common.limits import MAX_COMMAND_ROWS, MAX_SHARED_TENANTS
-from outbox_core.engine.limits.limiters import (
-    NOT_WAITING,
-    TENANT_LIMIT,
-    Limiter,
-    Survey,
-    WaitingQueue,
-)
-from outbox_core.engine.limits.quotas import Quota
-from outbox_core.engine.limits.turns import QueueLimit
+from outbox_core.common.ids import split_key
+from outbox_core.engine.limits import candidates
+from outbox_core.engine.limits.choice import choose
+from outbox_core.engine.limits.outlook import Wait, note_waits, waits_of
+from outbox_core.engine.limits.parking import LONG_WAIT_S, Parking
+from outbox_core.engine.limits.permits import Permits
+from outbox_core.engine.limits.reading import Reading
+from outbox_core.engine.limits.rules import Rules
+from outbox_core.engine.limits.survey import MAX_DUE_LINES, Source, SurveyRequest
+from outbox_core.engine.limits.tickets import new_tickets, reserved_turns
+from outbox_core.engine.limits.turns import Owner
 from outbox_core.engine.model.effect import Reservation
-from outbox_core.engine.model.flow import BACKFILL_RANK
-from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import limiter_key, task_of
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.stored_queues import is_parked, limiter_key, parked_queue, unlimited_queue
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
-    from datetime import datetime
+    from collections.abc import Collection, Sequence
 
-    from outbox_core.engine.model.batches import Batch
+    from outbox_core.engine.limits.choice import Candidate
+    from outbox_core.engine.limits.turns import QueueLimit
     from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineStore
@@ -47,34 +48,29 @@ ALL_TENANTS = ""
 """Given to `is_closed` instead of a tenant's id, it asks whether the queue is closed to every tenant."""
 
 _MAX_STARTS = 32
-_MAX_TENANT_SLOTS = 1_000
+_MAX_PER_LINE = 8
+_SPARES_PER_LINE = 2
 
-_SPARE_OFFERS = 16
-"""How many more effects than it wants a request offers, because concurrent requests read the same ones."""
-
-
-Row: TypeAlias = "Mapping[str, Any]"
-Waiting: TypeAlias = "Mapping[str, Sequence[Row]]"
-"""The effects of each tenant that has any, in claim order."""
+_BUSY_S = 2.0
+_BULK_GAP_WHEN_BUSY = 9
+"""While calls start, the gap after parking in bulk is this multiple of its duration. Otherwise the two are equal."""
 
 
 def is_closed(runtime: EngineRuntime, queue: str, tenant_id: str) -> bool:
     """Return whether this process knows, without a read, that a tenant's effects in a stored queue cannot start soon.
 
-    The cause is a hold, a rate, a batch that is still filling, or a missing task. `tenant_id` may be ALL_TENANTS.
+    The cause is a whole limit's hold or rate, a batch that waits, or a missing task. `tenant_id` may be ALL_TENANTS.
     """
     queue = runtime.named_queue(queue)
-    quota = runtime.quota(limiter_key(queue))
+    quotas = runtime.quotas(limiter_key(queue))
     controls = runtime.controls
     if controls.is_unknown(queue):
         return True
-    return quota is not None and (controls.is_closed(quota, tenant_id) or controls.is_filling(queue, tenant_id))
+    return bool(quotas) and (any(map(controls.is_closed, quotas)) or controls.is_filling(queue, tenant_id))
 
 
 class Admission:
-    """Claims from one stored queue within its limits. Under a limit across tenants, it serves all tenants in turn.
-
-    The number of commands in a claim does not grow with the number of tenants.
+    """Claims from one stored queue within its limits. If tenants share a limit, it serves all tenants in turn.
 
     For a task with a `Batch`, a claim gets one batch of each tenant. The batch has one permit, for the effect that
     MongoDB claims last. Until that effect is claimed, the rest of the batch may still look unclaimed, so other workers
@@ -83,30 +79,29 @@ class Admission:
 
     def __init__(self, store: EngineStore, runtime: EngineRuntime, queue: str) -> None:
         self.store = store
-        self.limits: list[QueueLimit] = []
-        """The limiters that the last claim read. They say when to claim again."""
-        self.tenant_slots: list[QueueLimit] = []
-        """The limiters of TENANT_SLOTS, if that setting applies in addition to a limit of the queue."""
         self._runtime = runtime
-        self._queue = runtime.named_queue(queue)
-        self._default_queue = runtime.default_queue
-        self._quota = runtime.quota(limiter_key(queue))
-        self._batch = runtime.flow(task_of(queue)).batch
-        self._slots = Quota(
-            TENANT_LIMIT, concurrency=min(runtime.limits.tenant_slots, _MAX_TENANT_SLOTS) or None, per_tenant=True
-        )
-        self._has_two_limits = bool(self._quota and runtime.limits.tenant_slots)
+        self._rules = rules = Rules(runtime, queue)
+        self._source = Source(rules.queue, runtime.default_queue)
+        self._batch = rules.flow.batch
+        self._is_for_lines = is_parked(queue)
+        self.across_tenants = rules.spans_tenants or self._is_for_lines
+        """Whether `claim` chooses the tenants itself."""
+        self.queue = parked_queue(rules.queue) if self._is_for_lines and not rules.spans_tenants else rules.queue
+        """The stored queue in which the next claim is planned. A claim across tenants reads the due lines anyway."""
+        self.limits: list[QueueLimit] = []
+        """The limiters that the last claim has used. They say which queue's turn is next."""
+        self.again: list[str] = []
+        """The tenants for which another claim may succeed at once."""
+        self.has_hidden_calls = False
+        """Whether another claim should follow even if this one got nothing, because it would consider other calls."""
+        self.waits: list[Wait] = []
+        """When to claim again."""
 
     @classmethod
     def of(cls, store: EngineStore, runtime: EngineRuntime, queue: str) -> Admission | None:
         """Return an admission for a stored queue, or None if no limit currently applies to it."""
-        limited = runtime.limits.tenant_slots or runtime.quota(limiter_key(queue))
+        limited = runtime.limits.tenant_slots or runtime.quotas(limiter_key(queue)) or is_parked(queue)
         return cls(store, runtime, queue) if limited else None
-
-    @property
-    def across_tenants(self) -> bool:
-        """Whether all tenants share the limit, in which case `claim` chooses the tenants."""
-        return self._quota is not None and not self._quota.per_tenant
 
     def read_controls(self) -> None:
         """Read the holds and overrides again. A worker does not need this, because its polls refresh them."""
@@ -120,18 +115,21 @@ class Admission:
     @property
     def group_size(self) -> int:
         """How many tenants' effects one claim reads."""
-        return min(MAX_SHARED_TENANTS, MAX_COMMAND_ROWS // self._batch.size) if self._batch else MAX_SHARED_TENANTS
+        return candidates.group_size(self._batch)
 
     def time_to_start(self, tenant_id: str) -> float:
-        """Return the seconds until the hold, the rate, the batch and the turns of other queues allow a start."""
-        _, (limit,) = self._read(self._quota or self._slots, [tenant_id])
-        limiter = limit.limiter
-        if self._batch and (due := self._read_waiting([limiter], self._batch.size, [tenant_id])):
-            filling_s = self._batch.choose(due, limiter.now).wait_s
-            if filling_s > limiter.wait_s:
-                return filling_s
-        reserved_s = [(other.until - limiter.now).total_seconds() for other in limiter.ahead]
-        return limiter.wait_s or min(reserved_s, default=0.0)
+        """Return the seconds until the holds, the rates, the batch and the turns of other queues allow a start."""
+        reading = self._read([tenant_id], 1)
+        now = reading.now
+        waits = [gate.wait_s for gate in reading.gates]
+        if self._is_for_lines:
+            waits.append((self.store.lines.wake_times().get(self._rules.queue, now) - now).total_seconds())
+        elif self._batch and (due := self.store.surveys.waiting(self._source, [tenant_id], self._batch.size, now)):
+            waits.append(self._batch.choose(due, now).wait_s)
+        calls = candidates.Finder(self._runtime, reading, (), suspects=True).of_tenants([tenant_id], 1)
+        waits.append(min((call.wait_s for call in calls), default=0.0))
+        ahead = [other for limit in reading.limits.values() for other in limit.limiter.ahead]
+        return max(waits) or min(((other.until - now).total_seconds() for other in ahead), default=0.0)
 
     def claim(
         self,
@@ -143,273 +141,201 @@ class Admission:
         if_refused: bool = False,
         known: set[str] | None = None,
     ) -> Claim | None:
-        """Claim up to `wanted` effects or batches, or return None. A full limit costs no write.
+        """Claim up to `wanted` effects or batches, or return None. A full limit usually costs no write.
 
         - Without `suspects`, it skips the effects that may be killing their workers.
         - With `if_refused`, it claims only if the concurrency may have refused an earlier claim.
-        - Under a limit across tenants, `paused` gives the paused tenants, and `known` the tenants that are known to
-          have due effects. Each saves a read, and `known` is updated in place.
+        - If it chooses the tenants, `paused` gives the paused ones, and `known` those that are known to have due
+          effects. Each saves a read, and `known` is updated in place.
         """
         self.limits = []
-        if_refused = if_refused and not self._has_two_limits
-        if if_refused and self._batch and not any(map(self._is_limited, tenant_ids)):
+        self.again = []
+        self.waits = []
+        self.has_hidden_calls = False
+        rules = self._rules
+        if_refused = if_refused and len(rules.quotas) == 1 and rules.is_plain
+        if if_refused and self._batch and not self._runtime.controls.stored.applied(rules.quotas[0]).limits:
             return None
         wanted = min(wanted, _MAX_STARTS)
-        survey, limits = self._read(self._quota or self._slots, tenant_ids)
-        self.limits = [limit for limit in limits if limit.may_have_refused] if if_refused else limits
-        self._note_waits()
-        refused = _reservations(self.limits)
-        ready = self._choose_ready(wanted)
-        if not (ready or refused):
-            return None
-        if self.across_tenants:
-            count = max(1, limits[0].available(wanted))
-            waiting = self._of_next_tenants(survey, count, paused, known)
-        else:
-            candidates = [limit.tenant_id for limit in (*ready, *refused)]
-            waiting = self._startable(self._waiting(survey, candidates, wanted))
-        self._offer(waiting, suspects=suspects)
-        self._update_turns(ready, refused)
-        with_offers = [limit for limit in ready if limit.offers]
-        chosen = _share(with_offers, wanted)
-        return self._claim_permitted(chosen, waiting, wanted)
-
-    def _choose_ready(self, wanted: int) -> list[QueueLimit]:
-        """Return up to `wanted` limits that allow a start, and mark any further ones for another claim."""
-        ready = [limit for limit in self.limits if limit.available(1)]
-        if self._batch:
-            ready = [limit for limit in ready if not limit.is_claiming]
-        for limit in ready[wanted:]:
-            limit.more = True
-        return ready[:wanted]
-
-    def _update_turns(self, ready: Sequence[QueueLimit], refused: Mapping[QueueLimit, datetime]) -> None:
-        """Reserve a permit where a limit has refused due effects, and give up the turn where nothing can be claimed."""
-        waits_until = {limit: until for limit, until in refused.items() if limit.offers}
-        for limit in ready:
-            if limit.offers:
-                continue
-            has_reservation = limit.pass_turn()
-            if has_reservation:
-                waits_until[limit] = NOT_WAITING
-        self._store_waits(waits_until)
-
-    def _is_limited(self, tenant_id: str) -> bool:
-        return self._quota is not None and self._runtime.controls.stored.applied(self._quota, tenant_id).limits
-
-    def _read(self, quota: Quota, tenant_ids: Sequence[str]) -> tuple[Survey, list[QueueLimit]]:
-        owners = tenant_ids if quota.per_tenant else tenant_ids[:1]
-        keys = list(map(quota.limiter_key, owners))
-        survey = self.store.limiters.survey(
-            keys, self._queue, owners if quota.per_tenant else None, self._default_queue
-        )
-        return survey, [QueueLimit(quota, self._queue, one, survey, self._runtime.controls.stored) for one in owners]
-
-    def _read_waiting(self, limiters: Sequence[Limiter], size: int, tenant_ids: Sequence[str]) -> Sequence[Row]:
-        return self.store.limiters.waiting(limiters, self._queue, size, tenant_ids, self._default_queue)
-
-    def _note_waits(self) -> None:
-        for limit in self.limits:
-            self._runtime.controls.note_wait(limit.key, limit.limiter.now, replace(limit.limiter, ahead=()).rate_wait_s)
-
-    def _store_waits(self, waits: Mapping[QueueLimit, datetime]) -> None:
-        stored = {one.key: WaitingQueue(self._queue, one.limiter.last_tenant, until) for one, until in waits.items()}
-        if stored:
-            with suppress(TransientError):  # Only the order of turns depends on it.
-                self.store.limiters.set_waiting(stored)
-
-    # Choosing effects
-
-    def _of_next_tenants(
-        self, survey: Survey, count: int, paused: Collection[str] | None, known: set[str] | None
-    ) -> Waiting:
-        """Return the startable effects of the tenants whose turn is next, after the tenant that was served last.
-
-        Tenants with live work precede those that have only a backfill.
-        """
-        limiter = self.limits[0].limiter
-        if known is None:
-            known = set()
-            if not survey.is_complete:
-                known.update(self.store.limiters.due_tenants(self._queue, limiter.now, self._default_queue))
-        elif survey.is_complete:
-            known.clear()
-        known.update(row["tenant_id"] for row in survey.due)
-        if paused is None:
+        reading = self._read(tenant_ids, wanted)
+        served_ids = list(tenant_ids[:1] if self.across_tenants else tenant_ids)
+        if if_refused:
+            served_ids = [one for one in served_ids if any(gate.may_have_refused for gate in reading.gates_of(one))]
+        open_ids = [one for one in served_ids if self._is_open(reading, one)]
+        closed_ids = [one for one in served_ids if one not in open_ids and self._has_upkeep(reading, one)]
+        if paused is None and self.across_tenants and (open_ids or closed_ids):
             paused = self.read_paused_tenants()
-        candidates = known.difference(paused, self._runtime.controls.filling_tenants(self._queue))
-        remaining = sorted(candidates, key=lambda one: (one <= limiter.last_tenant, one))
-        chosen = self._of_first_tenants(survey, count, remaining, known)
-        has_backfill = any(rows[0].get("rank") == BACKFILL_RANK for rows in chosen.values())
-        if not has_backfill or len(remaining) == 1:
-            return chosen
-        live = self.store.limiters.with_live_work(self._queue, remaining, self._default_queue)
-        return self._of_first_tenants(survey, count, [one for one in remaining if one in live], known) or chosen
+        paused = paused or ()
+        finder = candidates.Finder(self._runtime, reading, paused, suspects=suspects)
+        calls = self._find(finder, reading, open_ids[:wanted], closed_ids, wanted, known)
+        claim, started, lost = self._claim_chosen(reading, calls, wanted)
+        is_unserved = {call.tenant_id for call in calls if call not in started and call.can_start}
+        self.limits = [
+            one for one in reading.limits.values() if one not in reading.gates or one.tenant_id in served_ids
+        ]
+        self.has_hidden_calls = finder.has_hidden_calls
+        self._leave_waiting(reading, served_ids, calls, started, paused)
+        served = {call.tenant_id for call in started}
+        for tenant_id in open_ids:
+            has_calls = bool(served) if self.across_tenants else tenant_id in (*served, *is_unserved)
+            may_succeed = claim is not None and has_calls and self._is_open(reading, tenant_id)
+            if may_succeed or lost or self.has_hidden_calls or tenant_id in open_ids[wanted:]:
+                self.again.append(tenant_id)
+        return claim and replace(claim, more=bool(self.again))
 
-    def _of_first_tenants(self, survey: Survey, count: int, tenant_ids: Sequence[str], known: set[str]) -> Waiting:
-        """Return the startable effects of the first group of tenants that has any. Drops idle tenants from `known`."""
-        remaining = list(tenant_ids)
-        size = min(count + 1, self.group_size)
-        while group := remaining[:size]:
-            waiting = self._waiting(survey, group, count)
-            known.difference_update(set(group) - waiting.keys())
-            if startable := self._startable(waiting):
-                return startable
-            del remaining[:size]
-            size = self.group_size
-        return {}
+    def _read(self, tenant_ids: Sequence[str], wanted: int) -> Reading:
+        rules = self._rules
+        if self.across_tenants:
+            gates = [Owner(quota, tenant_ids[0]) for quota in rules.quotas if not quota.is_divided]
+        else:
+            gates = [Owner(quota, one) for one in tenant_ids for quota in rules.quotas if not quota.per_key]
+        line_keys = set(self._runtime.backlogs[rules.queue].take_freed_keys())
+        if not self.across_tenants:
+            line_keys = {key for key in line_keys if split_key(key)[0] in tenant_ids}
+            line_keys.update(gate.key for gate in gates if rules.may_park)
+        reads_due_lines = self._is_for_lines or (self.across_tenants and rules.may_park)
+        request = SurveyRequest(
+            keys=[gate.key for gate in gates],
+            tenant_ids=None if self.across_tenants else tenant_ids,
+            line_keys=sorted(line_keys),
+            rules=rules.digest() if reads_due_lines else "",
+            per_line=min(wanted, _MAX_PER_LINE) + _SPARES_PER_LINE,
+        )
+        return Reading(self.store.surveys, self._source, rules, gates, request)
 
-    def _waiting(self, survey: Survey, tenant_ids: Sequence[str], count: int) -> Waiting:
-        """Return each tenant's first due effects that have no permit. A complete survey saves the read."""
-        limiters = [limit.limiter for limit in self.limits]
-        size = self._batch.size + 1 if self._batch else 2 + (2 * count + _SPARE_OFFERS) // len(tenant_ids)
-        rows = survey.due if survey.is_complete else self._read_waiting(limiters, size, tenant_ids)
-        permitted = {permit.effect_id for limiter in limiters for permit in limiter.permits}
-        found = _by_tenant(row for row in rows if row["_id"] not in permitted)
-        return {tenant_id: found[tenant_id][:size] for tenant_id in tenant_ids if tenant_id in found}
+    def _is_open(self, reading: Reading, tenant_id: str) -> bool:
+        """Return whether a tenant's gates may allow a start. With tickets, that depends on the call."""
+        gates = reading.gates_of(tenant_id)
+        if self._batch and any(gate.is_claiming for gate in gates if not gate.is_slots):
+            return False
+        return all(gate.is_open or (gate.limiter.tickets and not gate.is_full) for gate in gates)
 
-    def _startable(self, waiting: Waiting) -> Waiting:
-        """Return the effects without the batches that wait for more calls, and without any beyond a tenant's slots."""
-        if self._batch:
-            waiting = self._full_batches(self._batch, waiting)
-        if not (waiting and self._has_two_limits):
-            return waiting
-        _, self.tenant_slots = self._read(self._slots, list(waiting))
-        allowed = {limit.key for limit in self.limits if limit.available(1)}
-        self._store_waits(_reservations(one for one in self.tenant_slots if self.key(one.tenant_id) in allowed))
-        startable = {}
-        for slots in self.tenant_slots:
-            free = slots.available(_MAX_STARTS)
-            if free:
-                rows = waiting[slots.tenant_id]
-                startable[slots.tenant_id] = rows if self._batch else rows[:free]  # A batch takes one slot.
-        return startable
+    def _has_upkeep(self, reading: Reading, tenant_id: str) -> bool:
+        """Return whether the calls of a tenant that cannot start must be read, to reserve a turn or to park them."""
+        closed = [gate for gate in reading.gates_of(tenant_id) if not gate.is_open]
+        is_long = any(gate.quota.is_divided and gate.wait_s > LONG_WAIT_S for gate in closed)
+        parks = is_long and self._rules.may_park
+        reserves = any(gate.reserve_until() for gate in closed)
+        return parks or reserves or len(self._rules.own) > 1
 
-    def _full_batches(self, batch: Batch, waiting: Waiting) -> Waiting:
-        """Return the batches that can start, and note how long the others wait."""
-        batches = {}
-        for tenant_id, due in waiting.items():
-            rows = self._full_batch(batch, tenant_id, due)
-            if rows:
-                batches[tenant_id] = rows
-        return batches
+    def _find(
+        self,
+        finder: candidates.Finder,
+        reading: Reading,
+        open_ids: Sequence[str],
+        closed_ids: Sequence[str],
+        wanted: int,
+        known: set[str] | None,
+    ) -> list[Candidate]:
+        """Return the calls that the claim may start, in order."""
+        if not (open_ids or closed_ids):
+            return []
+        if is_parked(self.queue):
+            return finder.of_lines()
+        if not self.across_tenants:
+            calls = finder.of_tenants([*open_ids, *closed_ids], wanted)
+        elif open_ids or len(self._rules.own) == 1:
+            gates = reading.gates
+            last_tenant = gates[0].limiter.last_tenant if gates else self._runtime.backlogs[self.queue].last_tenant
+            count = min((gate.most_starts(wanted) for gate in gates), default=wanted)
+            calls = finder.of_next_tenants(last_tenant, max(1, count), known)
+        else:
+            calls = finder.of_sample()
+        is_short = sum(call.can_start for call in calls) < wanted
+        if open_ids and is_short and self._rules.has_keys and not reading.is_complete:
+            calls += finder.of_other_keys()
+        if self.across_tenants:
+            return calls if open_ids else []
+        return [call for call in calls if call.tenant_id not in closed_ids and (self._rules.has_keys or open_ids)]
 
-    def _full_batch(self, batch: Batch, tenant_id: str, due: Sequence[Row]) -> Sequence[Row]:
-        limit = next(one for one in self.limits if one.key == self.key(tenant_id))
-        effects, wait_s = batch.choose(due, limit.limiter.now)
-        self._runtime.controls.note_filling(self._queue, tenant_id, limit.limiter.now, wait_s)
-        if wait_s:
-            limit.wait_s = min(limit.wait_s or wait_s, wait_s)
-            limit.is_reserved = True
-        return () if wait_s else effects
-
-    def _offer(self, waiting: Waiting, *, suspects: bool) -> None:
-        """Set each limit's `offers`, the effects that need its permits. Under a shared limiter, tenants alternate."""
-        offers = {}
-        for tenant_id, rows in waiting.items():
-            needing = [max(rows, key=lambda row: str(row["_id"]))] if self._batch else rows
-            offers[tenant_id] = [row for row in needing if suspects or not StoredEffect(row).is_suspect]
-        for limit in self.limits:
-            own = offers.values() if self.across_tenants else [offers.get(limit.tenant_id, [])]
-            limit.offers = [row for rows in zip_longest(*own) for row in rows if row]
-
-    # Taking permits
-
-    def _claim_permitted(self, limits: Sequence[QueueLimit], waiting: Waiting, wanted: int) -> Claim | None:
-        """Request permits, claim the effects that receive them, and refund the rate of the unused permits."""
-        if not limits:
-            return None
+    def _claim_chosen(
+        self, reading: Reading, calls: Sequence[Candidate], wanted: int
+    ) -> tuple[Claim | None, list[Candidate], bool]:
+        """Choose calls, take their permits and claim them. Also return whether another claim should be tried."""
+        choice = choose(calls, wanted)
+        if not choice.chosen:
+            return None, [], False
         runtime = self._runtime
         claim_id = runtime.entropy.token()
-        now = limits[0].limiter.now
-        rows = self._grant(limits, claim_id, wanted)
-        self._note_waits()
-        unused = Counter(self.key(row["tenant_id"]) for row in rows)
-        if rows and self._has_two_limits:
-            by_tenant = _by_tenant(rows)
-            for slots in self.tenant_slots:
-                slots.offers = by_tenant.get(slots.tenant_id, ())
-                slots.count = len(slots.offers)
-            rows = self._grant([slots for slots in self.tenant_slots if slots.count], claim_id, wanted)
-        tenant_ids = list(_by_tenant(rows))
-        if self._batch:
-            rows = [row for tenant_id in tenant_ids for row in waiting[tenant_id]]
-        claim = None
-        if rows:
-            reserved = Reservation(claim_id, rows, now, is_batch=bool(self._batch))
-            claim = self.store.group(tenant_ids).effects.claim_due(
-                len(rows),
-                worker=runtime.worker,
-                lease=runtime.limits.effect_lease,
-                queue=self._queue,
-                default_queue=self._default_queue,
-                reserved=reserved,
-            )
-            unused -= Counter(self.key(effect.tenant_id) for effect in claim.effects)
-        for limit in limits:
-            is_refunded = self.refund(limit.tenant_id, unused[limit.key], now)
-            limit.more = claim is not None and (limit.more or is_refunded)
-        if claim is None:
-            return None
-        return replace(claim, more=any(limit.more for limit in self.limits))
+        permits = Permits(self.store.limiters, claim_id, reading.now, is_batch=bool(self._batch))
+        permitted = permits.take(choice, wanted)
+        claim = self._claim_permitted(permitted, claim_id, reading) if permitted else None
+        claimed_ids = {effect.effect_id for effect in claim.effects} if claim else set()
+        started = [call for call in permitted if any(row["_id"] in claimed_ids for row in call.rows)]
+        refunded = permits.give_back_unused(started)
+        for limit in refunded:
+            limit.wait_s = 0.0
+        if started:
+            backlog = runtime.backlogs[self._rules.queue]
+            backlog.last_tenant = started[-1].tenant_id
+            backlog.started_at = runtime.clock.monotonic()
+        # Without spares, a concurrent claim can take all the chosen calls although the limits allow more.
+        was_beaten = not permitted and not choice.spares and not self._rules.is_plain and not self._batch
+        return claim, started, was_beaten or (claim is not None and any(limit.quota.rate for limit in refunded))
 
-    def _grant(self, limits: Sequence[QueueLimit], claim_id: str, wanted: int) -> list[Row]:
-        """Request permits from the limiters, and return the offered effects that have received one."""
-        requests = {limit.key: limit.request(claim_id, wanted, is_batch=bool(self._batch)) for limit in limits}
-        granted = self.store.limiters.grant(requests)
-        rows = []
-        for limit in limits:
-            limit.note(granted[limit.key])
-            limit.more = bool(limit.available(1))
-            permitted = {permit.effect_id for permit in limit.limiter.permits if permit.claim_id == claim_id}
-            rows += [row for row in limit.offers if row["_id"] in permitted]
-        return rows
+    def _claim_permitted(self, calls: Sequence[Candidate], claim_id: str, reading: Reading) -> Claim:
+        runtime = self._runtime
+        rows = [row for call in calls for row in call.rows]
+        reserved = Reservation(
+            claim_id, rows, reading.now, bool(self._batch), self._rules.may_park or self._is_for_lines
+        )
+        claim = self.store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects.claim_due(
+            len(rows),
+            worker=runtime.worker,
+            lease=runtime.limits.effect_lease,
+            queue=self._source.queue,
+            default_queue=self._source.default_queue,
+            reserved=reserved,
+        )
+        with_rate = frozenset(call.tenant_id for call in calls if any(limit.quota.rate for limit in call.limits))
+        return replace(claim, tenants_with_rate=with_rate)
 
-    def refund(self, tenant_id: str, count: int, since: datetime) -> bool:
-        """Give back the rate of `count` permits, granted at or after `since`, whose effects will not begin under them.
+    def _leave_waiting(
+        self,
+        reading: Reading,
+        tenant_ids: Sequence[str],
+        calls: Sequence[Candidate],
+        started: Sequence[Candidate],
+        paused: Collection[str],
+    ) -> None:
+        """Store what the other calls wait for, and compute when to claim again."""
+        waiting = [call for call in reading.calls.values() if call not in started]
+        needed = {limit for call in calls if call in started or call.can_start for limit in call.limits}
+        unneeded = [gate for gate in reading.gates if gate in self.limits and gate.is_open and gate not in needed]
+        parking = Parking(self.store.lines, reading)
+        staying = parking.add(waiting)
+        with suppress(TransientError):  # The claimed effects must reach their worker.
+            self.store.limiters.set_waiting(reserved_turns(waiting, unneeded), new_tickets(waiting))
+            self._park(reading, parking, started, paused)
+        note_waits(self._runtime, reading)
+        self.waits += waits_of(reading, self.queue, tenant_ids, staying, parking.wake_times)
 
-        Returns False if there was nothing to give back, or the write failed.
-        """
-        controls = self._runtime.controls
-        if not (count and self._quota and controls.stored.applied(self._quota, tenant_id).rate):
+    def _park(self, reading: Reading, parking: Parking, started: Sequence[Candidate], paused: Collection[str]) -> None:
+        """Parking in bulk takes at most half of the time, and a tenth while calls start."""
+        clock = self._runtime.clock
+        backlog = self._runtime.backlogs[self._rules.queue]
+        began_at = clock.monotonic()
+        has_backlog = parking.has_calls and not reading.is_complete
+        is_bulk = has_backlog and not started and began_at >= backlog.bulk_at
+        has_more = parking.add_in_bulk(paused) if is_bulk else has_backlog
+        parking.write([call.effect_id for call in started])
+        if is_bulk:
+            gap = _BULK_GAP_WHEN_BUSY if began_at < backlog.started_at + _BUSY_S else 1
+            backlog.bulk_at = clock.monotonic() + gap * (clock.monotonic() - began_at)
+        if has_more:
+            tenant_id = next(iter(reading.calls.values())).tenant_id
+            self.waits.append(Wait(self._rules.queue, tenant_id, max(0.001, backlog.bulk_at - clock.monotonic())))
+        self.has_hidden_calls |= len(reading.first.lines) >= MAX_DUE_LINES and parking.has_progress
+        self.has_hidden_calls |= parking.has_calls and any(call.line for call in reading.calls.values())
+        if parking.unpark_obstacles(paused) or self._has_exempted(reading):
+            self.has_hidden_calls = True
+
+    def _has_exempted(self, reading: Reading) -> bool:
+        """Move the calls that lack a key or a cost to the queue without limits, where a worker computes these."""
+        if not reading.lacking:
             return False
-        try:
-            self.store.limiters.refund(self.key(tenant_id), count, since)
-        except TransientError:
-            return False
-        controls.note_wait(self.key(tenant_id), since, 0.0)
+        queue = self._source.queue
+        self.store.limiters.exempt(queue, reading.lacking, self._source.default_queue)
+        for tenant_id in {row["tenant_id"] for row in reading.lacking.values()}:
+            hint_queue(self._runtime.hints, tenant_id, unlimited_queue(queue))
         return True
-
-    def key(self, tenant_id: str) -> str:
-        """Return the key of the limiter of the queue's bot or task, or else of the tenant's slots."""
-        return (self._quota or self._slots).limiter_key(tenant_id)
-
-
-def _reservations(limits: Iterable[QueueLimit]) -> dict[QueueLimit, datetime]:
-    """Return the limits that allow no start and should reserve a permit for this queue, and until when."""
-    reservations = {}
-    for limit in limits:
-        if limit.available(1):
-            continue
-        until = limit.reserve_until()
-        if until is not None:
-            reservations[limit] = until
-    return reservations
-
-
-def _share(limits: Sequence[QueueLimit], wanted: int) -> Sequence[QueueLimit]:
-    """Divide the starts evenly, and return the limits that get any. A reclaimed effect is claimed by itself."""
-    for limit in limits:
-        limit.more = True
-    alone = [limit for limit in limits if any(row.get("runs_alone") for row in limit.offers)]
-    turns = [limit for number in range(wanted) for limit in limits if limit.available(len(limit.offers)) > number]
-    for limit in alone[:1] or turns[:wanted]:
-        limit.count += 1
-    return [limit for limit in limits if limit.count]
-
-
-def _by_tenant(rows: Iterable[Row]) -> Waiting:
-    found: dict[str, list[Row]] = {}
-    for row in rows:
-        found.setdefault(row["tenant_id"], []).append(row)
-    return found

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.dispatch import timings
 from outbox_core.engine.dispatch.messages import Expected
 from outbox_core.engine.model.effect import Claim, DueEffect
-from outbox_core.engine.model.stored_queues import broker_queue, is_separate
+from outbox_core.engine.model.stored_queues import broker_queue, is_parked, is_separate, unparked_queue
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -19,10 +19,13 @@ if TYPE_CHECKING:
     from outbox_core.engine.dispatch.poller import Poller
     from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.limits.admission import Admission
+    from outbox_core.engine.limits.outlook import Wait
     from outbox_core.engine.limits.turns import NextTurn, QueueLimit
     from outbox_core.engine.model.work_kind import WorkKind
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
+
+_SAME_TIMER_S = 0.05
 
 
 class AdmittedClaims:
@@ -59,8 +62,8 @@ class AdmittedClaims:
         takes_only_announced = others > 0 and bool(turn.announced) and not turn.has_freed_permit
         if takes_only_announced:
             wanted = min(wanted, len(turn.announced))
-        known = self._limited_tenants[turn.queue]
-        if admission.across_tenants:
+        known = self._limited_tenants[unparked_queue(turn.queue)]
+        if admission.across_tenants and not is_parked(turn.queue):
             known.update(tenant_ids)
         started_at = self._runtime.clock.monotonic()
         claim = admission.claim(
@@ -74,16 +77,17 @@ class AdmittedClaims:
         claimed = len(claim.effects) if claim else 0
         used_s = self._runtime.clock.monotonic() - started_at
         has_own_share = takes_only_announced and claimed >= len(turn.announced)
-        again = [] if has_own_share else [limit.tenant_id for limit in admission.limits if limit.more]
-        self._planner.note_admitted(turn.queue, again, claim, used_s)
+        again = [] if has_own_share and not admission.has_hidden_calls else admission.again
+        self._planner.note_admitted(admission.queue, again, claim, used_s)
         self._plan_later_claims(admission, again, competitors=0 if claimed else others)
         return claim
 
     def _plan_later_claims(self, admission: Admission, again: Collection[str], *, competitors: int) -> None:
         """Set a timer for each limit that must wait, unless its tenant is due `again`, and wake the next queues."""
-        for limit in (*admission.limits, *admission.tenant_slots):
-            if limit.wait_s and limit.tenant_id not in again:
-                self._try_later(limit, competitors)
+        for wait in admission.waits:
+            if wait.queue != admission.queue or wait.tenant_id not in again:
+                self._try_later(wait, competitors)
+        for limit in admission.limits:
             if limit.next_turn is not None:
                 self._pass_turn(limit, limit.next_turn)
 
@@ -95,11 +99,14 @@ class AdmittedClaims:
             return None
         return [*left_out, *admission.read_paused_tenants()]
 
-    def _try_later(self, limit: QueueLimit, competitors: int) -> None:
+    def _try_later(self, wait: Wait, competitors: int) -> None:
         """Set a timer for the next start that a limit allows. It is later if other workers compete for that start."""
-        gaps = min(competitors, 1) if limit.is_reserved else competitors
-        delay_s = limit.wait_s + gaps * timings.REFUSED_GAP_S
-        self._planner.receive(Expected(DueEffect(limit.tenant_id, limit.queue, delay_s), cause="permit"))
+        gaps = min(competitors, 1) if wait.is_reserved else competitors
+        delay_s = wait.seconds + gaps * timings.REFUSED_GAP_S
+        # A timer is ignored while one with the same cause is set, so one that may be earlier needs its own cause.
+        ends_at = self._runtime.clock.monotonic() + delay_s
+        cause = ("permit", ends_at // _SAME_TIMER_S) if wait.may_be_earlier else "permit"
+        self._planner.receive(Expected(DueEffect(wait.tenant_id, wait.queue, delay_s), cause=cause))
 
     def _pass_turn(self, limit: QueueLimit, turn: NextTurn) -> None:
         """Plan a claim for the queue whose turn is next or, if this worker does not consume it, tell those that do."""

@@ -2,27 +2,33 @@
 
 from __future__ import annotations
 
+import math
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.dispatch import timings
 from outbox_core.engine.dispatch.pacing import SearchGap
 from outbox_core.engine.limits.admission import ALL_TENANTS, is_closed
+from outbox_core.engine.limits.quotas import limit_of
 from outbox_core.engine.model.stored_queues import broker_queue, task_of
 from outbox_core.engine.store.polling import LimitReads
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
+    from outbox_core.engine.limits.controls import Controls
     from outbox_core.engine.model.polled import Polled, Waiting
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineStore
+
+_MARKED_PER_POLL = 5_000
 
 
 class ClosedQueues:
     """A worker's record of its closed queues: the stored queues in which some tenant's due effects cannot start.
 
-    A poll omits these queues from its sample of due effects. It searches them for other tenants instead, unless they
-    are closed to all tenants.
+    A poll omits these queues from its sample of due effects. It searches those of batches for other tenants instead,
+    because the calls of a batch are never parked.
     """
 
     def __init__(self, store: EngineStore, runtime: EngineRuntime) -> None:
@@ -30,6 +36,8 @@ class ClosedQueues:
         self._store = store
         self._searches = SearchGap(runtime.clock, timings.SEARCH_COST, runtime.limits.sweep_tick.total_seconds())
         self.queues: set[str] = set()
+        self._outdated = True
+        """Whether lines may have been written under other limits than this worker now has."""
 
     def reads(self, consumed: Collection[str]) -> LimitReads:
         """Return what the next poll must read about limits, given the queues that the worker consumes."""
@@ -55,10 +63,26 @@ class ClosedQueues:
         controls = runtime.controls.stored
         if polled.controls != controls.version:
             controls = self._store.limiters.controls()
+            self._mark_divided(controls)
         is_opened = runtime.controls.update(controls, self._store.maintenance.estimated_now())
         if is_opened:
             self._searches.end()
+            self._outdated = True
         return is_opened
+
+    def _mark_divided(self, controls: Controls) -> None:
+        """Keep later polls from reading the overrides and holds that release 0.6.0 has stored for tenants."""
+        keys = [key for key in (*controls.overrides, *controls.holds) if limit_of(key) != key]
+        if keys:
+            self._store.limiters.mark_divided(keys[:_MARKED_PER_POLL])
+
+    def due_lines(self, polled: Polled, consumed: Collection[str]) -> list[Waiting]:
+        """Return a notice for each parked queue that has a line due soon, or whose limits may have changed."""
+        is_outdated, self._outdated = self._outdated, False
+        lines = [one for one in polled.lines if broker_queue(one.queue) in consumed]
+        if is_outdated:
+            return [replace(one, delay_s=-math.inf) for one in lines]
+        return [one for one in lines if one.delay_s <= timings.HORIZON_S]
 
     def note_backlog(self, queue: str) -> None:
         """Have the next polls search a batched queue's backlog. Separate searches would cost more than its claims."""

@@ -1,7 +1,7 @@
 """Model the controls: the holds on limits, and the overrides with which operators change a limit's values.
 
-A hold stops all starts under a limit until a given time. Each worker has a copy of the controls, which its polls
-refresh.
+A hold stops all starts under a limit until a given time. Each worker has a copy of the controls of whole limits,
+which its polls refresh. Those of one tenant or key are read with its limiter, so their number does not matter.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.engine.limits.quotas import control_keys
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE
 
@@ -29,7 +30,8 @@ _LONGEST_WAIT = timedelta(seconds=30)
 _UNKNOWN_WAIT = timedelta(seconds=15)
 """How often a worker claims some calls of a task that it lacks, to log them and to end those that have expired."""
 
-_MAX_WAITS = 100_000
+UNCERTAIN_WAIT_S = 4.0
+"""The longest wait that is noted if it can end early, as when a run reports its cost or an operator ends a hold."""
 
 
 class Hold(NamedTuple):
@@ -60,20 +62,20 @@ class Controls:
     holds: Mapping[str, Hold] = field(default_factory=dict)
     version: int = field(default=0, compare=False)
 
-    def applied(self, quota: Quota, tenant_id: str) -> Quota:
-        """Return the limit that is in force. A tenant's override wins over the one for all tenants."""
-        for key in dict.fromkeys((quota.key, quota.limiter_key(tenant_id))):
+    def applied(self, quota: Quota, tenant_id: str = "", digest: str = "") -> Quota:
+        """Return the limit that is in force. The override of a tenant or key wins over the whole limit's."""
+        for key in control_keys(quota.limiter_key(tenant_id, digest)):
             if override := self.overrides.get(key):
                 quota = quota.changed(override.values)
         return quota
 
-    def hold(self, quota: Quota, tenant_id: str) -> Hold:
-        """Return the longer of the holds of all tenants and of this one. It may have ended."""
-        return max(self.holds.get(key, _NO_HOLD) for key in (quota.key, quota.limiter_key(tenant_id)))
+    def hold(self, quota: Quota, tenant_id: str = "", digest: str = "") -> Hold:
+        """Return the longest of the holds of the whole limit and of this tenant or key. It may have ended."""
+        return max(self.holds.get(key, _NO_HOLD) for key in control_keys(quota.limiter_key(tenant_id, digest)))
 
     def restricts(self, quota: Quota) -> bool:
         """Return whether calls need permits. An operator can limit a task that has no limit in its code."""
-        return quota.limits or quota.key in self.holds or self.applied(quota, "").limits
+        return quota.limits or quota.key in self.holds or self.applied(quota).limits
 
 
 _NO_HOLD = Hold()
@@ -106,12 +108,12 @@ class KnownControls:
         holds = ((hold, stored.holds.get(key, _NO_HOLD)) for key, hold in before.holds.items())
         is_released = any(old.until > max(new.until, now + _NOTICE) for old, new in holds)
         is_changed = stored is not before and stored.overrides != before.overrides
-        if is_changed or len(self._waits) > _MAX_WAITS:
+        if is_changed:
             self._waits = {}
         return is_released or is_changed
 
     def note_wait(self, key: str, now: datetime, wait_s: float) -> None:
-        """Note that a limiter's rate allows no start for `wait_s`. A short wait only clears the earlier note."""
+        """Note that a whole limit's rate allows no start for `wait_s`. A short wait only clears the earlier note."""
         wait = timedelta(seconds=wait_s)
         if wait > _NOTICE:
             self._waits[key] = now + min(wait, _LONGEST_WAIT)
@@ -148,10 +150,7 @@ class KnownControls:
         """Return the tenants for which `is_filling` is true."""
         return [tenant_id for tenant_id in list(self._filling.get(queue, ())) if self.is_filling(queue, tenant_id)]
 
-    def is_closed(self, quota: Quota, tenant_id: str) -> bool:
-        """Return whether a hold or the rate keeps a tenant's effects from starting soon after the copy was read.
-
-        With "" as the tenant, return whether this is true for all tenants.
-        """
-        waits_until = self._waits.get(quota.limiter_key(tenant_id), EPOCH)
-        return max(waits_until, self.stored.hold(quota, tenant_id).until) > self._read_at + _NOTICE
+    def is_closed(self, quota: Quota) -> bool:
+        """Return whether a hold or the rate keeps the whole limit closed for a while after the copy was read."""
+        waits_until = self._waits.get(quota.key, EPOCH)
+        return max(waits_until, self.stored.hold(quota).until) > self._read_at + _NOTICE

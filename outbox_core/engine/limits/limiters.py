@@ -4,7 +4,9 @@ A permit is the right to claim one effect, and needs no release. It counts again
 still be written, and then while the effect is claimed under that claim. If worker A dies during `export`, its permit
 thus ends when the effect is reclaimed, and worker B's next request removes it from the limiter.
 
-The rate uses the generic cell rate algorithm. If a permit's effect never begins, its share of the rate is refunded.
+The rate uses the generic cell rate algorithm, and is paid afterwards: a call starts when the limiter owes no more than
+its burst allows, and then adds its whole cost. If the cost had to fit, cheap calls would starve costly ones. If a
+permit's effect never begins, its cost is refunded.
 
 The stored queues that share a limit take turns. A queue that waits has a permit reserved, which only the queues that
 were served longer ago can use. Rate that would otherwise be lost is not reserved.
@@ -48,6 +50,15 @@ ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claim_id", "runs_alone
 TENANT_LIMIT = "#slots"
 MAX_COUNTED = 100_000
 
+IDLE_AFTER = timedelta(seconds=15)
+"""How long the limiter of a tenant or key is kept after its rate has covered its last start."""
+
+LONGEST_WAIT_S = LIMITER_TTL.total_seconds()
+ROUNDING = 1e-9
+"""The tolerance in comparing sums of costs."""
+
+_NUMBERS = ("owed", "debt", "last_cost", "rate", "burst")
+
 
 class Permit(NamedTuple):
     """The right to claim an effect under `claim_id` before `until`."""
@@ -63,6 +74,37 @@ class Permit(NamedTuple):
         if row.get("claim_id") != self.claim_id:
             return now > self.until
         return row.get("state") != State.CLAIMED
+
+
+class Offer(NamedTuple):
+    """A permit that a claim asks for, and what it adds to the limiter's debt."""
+
+    permit: Permit
+    cost: float = 1.0
+
+
+class Unused(NamedTuple):
+    """Permits that a limiter has granted at or after `since`, and whose effects will not begin under them."""
+
+    key: str
+    claim_id: str
+    effect_ids: Collection[str]
+    """The effects whose permits are removed. The others end by themselves."""
+    cost: float
+    """The cost to refund."""
+    since: datetime
+
+
+class Ticket(NamedTuple):
+    """A reservation of several limiters at once; see `tickets.py`."""
+
+    holder: str
+    """A stored queue in a whole limit's limiter, and an effect in any other."""
+    since: datetime
+    """When the holder began to wait. Older tickets come first."""
+    start: datetime
+    """From when the limiter refuses others."""
+    until: datetime
 
 
 class WaitingQueue(NamedTuple):
@@ -86,7 +128,7 @@ class PermitRequest:
     tenant_id: str
     queue: str
     count: int
-    offers: Sequence[Permit]
+    offers: Sequence[Offer]
     ended: Sequence[Permit] = ()
     waits_until: datetime = NOT_WAITING
     most_permits: int = 0
@@ -110,7 +152,11 @@ class Limiter:
     now: datetime
     granted_at: datetime
     owed: float = 0.0
-    """The starts that the rate had not yet covered at `granted_at`. It is a count, so a new rate applies at once."""
+    """The cost that the rate had not yet covered at `granted_at`. It is not a time, so a new rate applies at once."""
+    debt: float = 0.0
+    """The part of that cost beyond the burst. Unlike `owed`, it is not reduced when the burst is lowered."""
+    last_cost: float = 1.0
+    """The cost of the last start, as an estimate of how much of the rate a waiting queue needs."""
     rate: float = 0.0
     burst: float = 1
     permits: tuple[Permit, ...] = ()
@@ -118,6 +164,8 @@ class Limiter:
     """The order of turns, beginning with the queue that was served longest ago. It is stored as `places`."""
     ahead: tuple[WaitingQueue, ...] = ()
     """The waiting queues whose turns come first. Only `seen_from` sets this."""
+    tickets: tuple[Ticket, ...] = ()
+    """The tickets that have not expired."""
     held_until: datetime = EPOCH
     last_tenant: str = ""
     queue: str = ""
@@ -129,7 +177,7 @@ class Limiter:
         """Decode a document. A damaged field gets its default, so that it cannot stop the work under the limit."""
         at = stored.get("granted_at")
         held_until = stored.get("held_until")
-        numbers: dict[str, Any] = {n: stored[n] for n in ("owed", "rate", "burst") if is_number(stored.get(n))}
+        numbers: dict[str, Any] = {name: stored[name] for name in _NUMBERS if _is_amount(stored.get(name))}
         texts: dict[str, Any] = {name: str(stored.get(name, "")) for name in ("last_tenant", "queue", "limits")}
         if not isinstance(at, datetime):
             at = now
@@ -139,6 +187,9 @@ class Limiter:
             granted_at=at,
             permits=tuple(Permit(*one) for one in _entries(stored.get("permits"), "effect_id", "claim_id")),
             queues=tuple(WaitingQueue(*one) for one in _entries(stored.get("places"), "queue", "tenant")),
+            tickets=tuple(
+                one for one in _tickets(stored.get("tickets")) if 0 < _seconds(one.until, now) <= LONGEST_WAIT_S
+            ),
             held_until=held_until if isinstance(held_until, datetime) else EPOCH,
             **numbers,
             **texts,
@@ -176,19 +227,20 @@ class Limiter:
         A reservation that is longer than the rate and the hold explain is ignored. It was made before an operator
         changed the limit.
         """
-        turns_s = (len(self.queues) + 1) / self.rate if self.rate > 0 else 0
+        cost = (len(self.queues) + 1) * max(1.0, self.last_cost) + self.debt
+        turns_s = cost / self.rate if self.rate > 0 else 0
         longest_s = max(turns_s, (self.held_until - self.now).total_seconds()) + 2 * TURN_KEPT.total_seconds()
         return 0 < (entry.until - self.now).total_seconds() <= longest_s
 
-    def available(self, quota: Quota, wanted: int) -> int:
-        """Return how many effects one claim may start, up to `wanted`."""
-        reserved = len(self.ahead)
-        if quota.concurrency:
-            wanted = min(wanted, quota.concurrency - len(self.permits) - reserved)
-        if self.rate:
-            owed = self.owed_now
-            wanted = min(wanted, max(math.floor(self._capacity - owed) - reserved, 0 if owed else 1))
-        return 0 if self.held_until > self.now else max(0, wanted)
+    def free_slots(self, quota: Quota) -> float:
+        """Return how many more effects may run, apart from those that other queues have reserved."""
+        return quota.concurrency - len(self.permits) - len(self.ahead) if quota.concurrency else math.inf
+
+    def allows(self, quota: Quota, earlier: Sequence[Offer] = ()) -> bool:
+        """Return whether an effect may start now, after the `earlier` ones of the same claim."""
+        owed = self.owed_now + sum(offer.cost for offer in earlier)
+        has_rate_left = not self.rate or owed <= self._tolerated + ROUNDING
+        return has_rate_left and self.free_slots(quota) > len(earlier) and self.held_until <= self.now
 
     @property
     def wait_s(self) -> float:
@@ -199,27 +251,39 @@ class Limiter:
     @property
     def rate_wait_s(self) -> float:
         """The time until the rate allows another start, rounded up to the server's milliseconds."""
-        missing = self.owed_now - max(0.0, self._capacity - 1 - len(self.ahead))
-        return math.ceil(missing / self.rate * 1000 + 1) / 1000 if self.rate > 0 and missing > 0 else 0.0
+        missing = self.owed_now - self._tolerated
+        if self.rate <= 0 or missing <= ROUNDING:
+            return 0.0
+        return math.ceil(min(missing / self.rate, LONGEST_WAIT_S) * 1000 + 1) / 1000
 
     @property
     def owed_now(self) -> float:
-        """The starts that the rate has not covered by `now`."""
-        elapsed = max(0.0, (self.now - self.granted_at).total_seconds())
-        return max(0.0, min(self.owed, self._capacity) - elapsed * self.rate)
+        """The cost that the rate has not covered by `now`."""
+        elapsed = max(0.0, _seconds(self.now, self.granted_at))
+        return max(0.0, min(self.owed, self._capacity) + self.debt - elapsed * self.rate)
 
-    def refunded(self, count: int, since: datetime) -> float:
-        """Return `owed` without `count` unused starts that were granted at or after `since`.
-
-        The part of them that the rate had covered by the last grant is not subtracted, because that grant may have
-        relied on it.
-        """
-        covered = max(0.0, (self.granted_at - since).total_seconds()) * self.rate
-        return max(0.0, self.owed - max(0.0, count - covered))
+    @property
+    def _tolerated(self) -> float:
+        """The most that may be owed before a start. Each queue that is ahead keeps enough for one of its own."""
+        return max(0.0, self._capacity - 1 - len(self.ahead) * max(1.0, self.last_cost))
 
     @property
     def _capacity(self) -> float:
         return capacity_of(self.rate, self.burst)
+
+
+def _seconds(later: datetime, earlier: datetime) -> float:
+    return (later - earlier).total_seconds()
+
+
+def _is_amount(value: Any) -> bool:  # noqa: ANN401 - a stored value
+    return is_number(value) and 0 <= value < math.inf
+
+
+def _tickets(stored: object) -> Iterator[Ticket]:
+    for one in stored if isinstance(stored, list) else ():
+        if isinstance(one, dict) and all(isinstance(one.get(name), datetime) for name in Ticket._fields[1:]):
+            yield Ticket(str(one.get("holder")), one["since"], one["start"], one["until"])
 
 
 def _entries(stored: object, first: str, second: str) -> Iterator[tuple[str, str, datetime]]:
@@ -237,25 +301,8 @@ class QueueUse(NamedTuple):
     waiting: int
 
 
-@dataclass(frozen=True, slots=True)
-class Survey:
-    """The result of the read with which a claim under a limit begins."""
-
-    limiters: Mapping[str, Limiter]
-    """The limiters, by key."""
-    permitted: Mapping[str, Mapping[str, Any]]
-    """The effects that have permits of these limiters, by id."""
-    due: Sequence[Mapping[str, Any]]
-    """Some of the queue's due effects, in claim order."""
-    is_complete: bool
-    """Whether `due` has all the due effects, so that no further read is needed."""
-
-
 class LimiterStore(Protocol):
-    """The reads and writes of limiters, and of the effects that wait for them. Calls may raise TransientError.
-
-    The effects that it returns have only ROW_FIELDS and, if they wait, `batch_limit`, `error_class` and `bytes`.
-    """
+    """The reads and writes of limiters, and of their overrides and holds. Calls may raise TransientError."""
 
     def read(self, key: str) -> Limiter:
         """Return a limiter with the server time. One that is not stored is empty."""
@@ -263,39 +310,41 @@ class LimiterStore(Protocol):
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
         """Return the effects that have the limiter's permits, including writes that are not on a majority yet."""
 
-    def survey(
-        self, keys: Collection[str], queue: str, tenant_ids: Collection[str] | None, default_queue: str = ""
-    ) -> Survey:
-        """Read what a claim from a stored queue needs, in one command. `tenant_ids` is None for a shared limiter."""
-
-    def due_tenants(self, queue: str, now: datetime, default_queue: str = "") -> Sequence[str]:
-        """Return the tenants that have due pending effects in a stored queue."""
-
-    def with_live_work(self, queue: str, tenant_ids: Collection[str], default_queue: str = "") -> frozenset[str]:
-        """Return those of the tenants that have a due effect in a stored queue that is not part of a backfill."""
-
-    def waiting(
-        self, limiters: Sequence[Limiter], queue: str, limit: int, tenant_ids: Sequence[str], default_queue: str = ""
-    ) -> Sequence[Mapping[str, Any]]:
-        """Return up to `limit` due pending effects of each tenant in claim order, except those that have a permit."""
-
     def grant(self, requests: Mapping[str, PermitRequest]) -> Mapping[str, Limiter]:
-        """Grant as much of each limiter's request as `Limiter.available` allows, atomically. Returns the new states."""
+        """Grant as much of each limiter's request as `Limiter.allows`, atomically. Returns the new states."""
 
-    def set_waiting(self, queues: Mapping[str, WaitingQueue]) -> None:
-        """Set how long a queue waits for its turn in each limiter. One that has never been served comes first."""
+    def set_waiting(self, queues: Mapping[str, WaitingQueue], tickets: Mapping[str, Ticket] | None = None) -> None:
+        """Set how long a queue waits for its turn in some limiters, and add or replace a ticket in others.
 
-    def refund(self, key: str, count: int, since: datetime) -> None:
-        """Atomically set `owed` to `Limiter.refunded`. It must not be repeated after an error."""
+        A queue that has never been served comes first.
+        """
 
-    def end_permits(self, key: str, claim_id: str, effect_ids: Collection[str]) -> None:
-        """Remove the permits of effects that were claimed under `claim_id`, but will not run under it."""
+    def give_back(self, unused: Sequence[Unused]) -> None:
+        """Remove unused permits, refund their costs, and wake their lines. It must not be repeated after an error.
 
-    def exempt(self, queue: str, tenant_id: str, effect_ids: Collection[str]) -> None:
+        What the rate had covered by a limiter's last grant is not refunded, because that grant may have relied on it.
+        """
+
+    def add_cost(self, key: str, difference: float) -> None:
+        """Add to what a limiter owes now, or subtract from it and wake its lines. It must not be repeated."""
+
+    def delete_idle(self) -> int:
+        """Delete the documents of tenants and keys that have no permit, debt, hold, override or call.
+
+        It checks one page of them, and returns the page's size.
+        """
+
+    def exempt(self, queue: str, effect_ids: Collection[str], default_queue: str = "") -> None:
         """Move those of the effects that are still pending in a limit's stored queue to the queue without the limit."""
 
     def controls(self) -> Controls:
-        """Return all overrides, and the holds that have not ended."""
+        """Return the overrides and unfinished holds of whole limits, and those that `mark_divided` has not marked."""
+
+    def controls_of(self, keys: Collection[str]) -> Controls:
+        """Return the overrides and holds that apply to these limiters. A hold may have ended."""
+
+    def mark_divided(self, keys: Collection[str]) -> None:
+        """Take the controls that release 0.6.0 has stored for these tenants' limiters out of `controls`."""
 
     def operated(self, key: str, transaction: Transaction) -> tuple[Override | None, Hold | None]:
         """Return the override and the hold that operators have given a limiter."""
@@ -304,7 +353,7 @@ class LimiterStore(Protocol):
         """Replace the override and the hold that operators have given a limiter. This does not lock the limiter."""
 
     def release(self, keys: Collection[str]) -> None:
-        """End the holds of these limiters, whoever made them."""
+        """End the holds of these limiters, whoever made them, and wake their lines."""
 
     def use(self, tenant_id: str | None) -> Sequence[QueueUse]:
         """Count the effects of each stored queue with a limit, up to MAX_COUNTED."""

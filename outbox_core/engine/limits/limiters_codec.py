@@ -2,92 +2,179 @@
 
 An operator's override and hold are in a separate document, whose id begins with OPERATED. That document does not
 expire, and a transaction that writes it does not lock the limiter.
+
+A document with a hold or override for one tenant or key names its limit in the field `limit`. Polls read only the
+documents without that field.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import asdict
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_count, stored_text
 from outbox_core.engine.limits.controls import OVERRIDABLE, Controls, Hold, Override
-from outbox_core.engine.limits.limiters import Permit, WaitingQueue
-from outbox_core.engine.limits.quotas import Quota, capacity_of
+from outbox_core.engine.limits.limiters import IDLE_AFTER, LONGEST_WAIT_S, ROUNDING, Permit, WaitingQueue
+from outbox_core.engine.limits.quotas import BURST_S, Quota, capacity_of, control_keys, limit_of
 from outbox_core.engine.model.order import EPOCH, in_ms
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
-    from outbox_core.engine.limits.limiters import PermitRequest
+    from outbox_core.engine.limits.limiters import PermitRequest, Ticket, Unused
 
     Stages = list[dict[str, Any]]
 
 LIMITERS = "limiters"
 OPERATED = "#operated:"
+IDLE_AT = "idle_at"
+"""The field with the time from which the sweep checks whether a document can be deleted."""
 
 _MAX_QUEUES = 200
 _MINUTE_MS = 60_000
+_MS = timedelta(milliseconds=1)
 
 
 def granting(request: PermitRequest) -> Stages:
-    """Return the update that grants permits. It computes `Limiter.owed_now` and `Limiter.available` on the server."""
+    """Return the update that grants permits. It computes `Limiter.owed_now` and `Limiter.allows` on the server."""
     quota = request.quota
     capacity = capacity_of(quota.rate, quota.burst)
-    since = _date("$granted_at")
-    covered = {"$multiply": [{"$max": [0, {"$subtract": [NOW, since]}]}, quota.rate / 1000]}
-    owed = {"$min": [{"$cond": [{"$isNumber": "$owed"}, "$owed", 0]}, capacity]}
     ended = {"$in": [[f"$$this.{name}" for name in Permit._fields], {"$literal": list(map(list, request.ended))}]}
-    offers = {"$literal": [offer._asdict() for offer in request.offers]}
-    free = {"$filter": {"input": offers, "cond": {"$not": [{"$in": ["$$this.effect_id", "$permits.effect_id"]}]}}}
-    is_held = {"$gt": [_date("$held_until"), NOW]}
-    bounds: list[object] = [{"$cond": [is_held, 0, request.count]}, {"$size": "$free"}]
-    if quota.rate:
-        bounds.append({"$floor": {"$subtract": [capacity, "$owed"]}})
-    if quota.concurrency:
-        bounds.append({"$subtract": [quota.concurrency, {"$size": "$permits"}]})
-    if request.most_permits:
-        bounds.append({"$subtract": [request.most_permits, {"$size": "$permits"}]})
-    before = {
-        "owed": {"$max": [0, {"$subtract": [owed, covered]}]},
-        "permits": _entries("$permits", Permit._fields, {"$not": [ended]}),
-        "granted_at": {"$max": [NOW, since]},  # $$NOW is when the command began, which may precede another's write.
-    }
+    offers = {"$literal": [{"permit": offer.permit._asdict(), "cost": offer.cost} for offer in request.offers]}
+    has_permit = {"$in": ["$$this.permit.effect_id", "$permits.effect_id"]}
+    before = {**_settled(quota.rate, capacity), "permits": _entries("$permits", Permit._fields, {"$not": [ended]})}
+    free = {"$filter": {"input": offers, "cond": {"$not": [has_permit]}}}
+    granted = {"$slice": ["$free.permit", "$granted.count"]}
+    place = WaitingQueue(request.queue, request.tenant_id, request.waits_until)
     after = {
-        "owed": {"$add": ["$owed", "$granted"]},
-        "permits": {"$concatArrays": ["$permits", {"$slice": ["$free", "$granted"]}]},
-        "places": {
-            "$cond": [
-                "$granted",
-                _moved_last(WaitingQueue(request.queue, request.tenant_id, request.waits_until)),
-                "$places",
-            ]
-        },
-        **_counted(),
+        "owed": {"$add": ["$owed", "$granted.cost"]} if quota.rate else 0,
+        "last_cost": {"$cond": ["$granted.count", "$granted.last_cost", "$last_cost"]},
+        "permits": {"$concatArrays": ["$permits", granted]},
+        "places": {"$cond": ["$granted.count", _moved_last(place), "$places"]},
+        "tickets": {"$cond": ["$tickets", _other_tickets(_served(request.queue)), "$$REMOVE"]},
+        **_counted("$granted.count"),
         **{name: {"$literal": value} for name, value in request.fields().items()},
     }
-    stages = (before, {"free": free}, {"granted": {"$max": [0, {"$min": bounds}]}}, after)
+    stages = (before, {"free": free}, {"granted": _granted(request)}, after, _stored(quota.rate, capacity, quota))
     return [*({"$set": stage} for stage in stages), {"$unset": ["free", "granted"]}]
 
 
-def _counted() -> dict[str, Any]:
+def _granted(request: PermitRequest) -> dict[str, Any]:
+    """Return the expression for how many of the free offers the limit allows, and for their cost."""
+    quota = request.quota
+    is_held = {"$gt": [_date("$held_until"), NOW]}
+    bounds: list[object] = [{"$cond": [is_held, 0, request.count]}]
+    most_permits = filter(None, (quota.concurrency, request.most_permits))
+    bounds += [{"$subtract": [most, {"$size": "$permits"}]} for most in most_permits]
+    fits: list[object] = [{"$lt": ["$$value.count", {"$min": bounds}]}]
+    if quota.rate:
+        tolerated = capacity_of(quota.rate, quota.burst) - 1 + ROUNDING
+        fits.append({"$lte": [{"$add": ["$owed", "$$value.cost"]}, tolerated]})
+    one_more = {
+        "count": {"$add": ["$$value.count", 1]},
+        "cost": {"$add": ["$$value.cost", "$$this.cost"]},
+        "last_cost": "$$this.cost",
+    }
+    step = {"$cond": [{"$and": fits}, one_more, "$$value"]}
+    return {"$reduce": {"input": "$free", "initialValue": {"count": 0, "cost": 0}, "in": step}}
+
+
+def _settled(rate: object, capacity: object) -> dict[str, Any]:
+    """Return the fields that move `granted_at` to now. Until `_stored` follows, `owed` includes the debt."""
+    since = _date("$granted_at")
+    covered = {"$multiply": [{"$max": [0, {"$subtract": [NOW, since]}]}, rate, 0.001]}
+    owed = {"$add": [{"$min": [_amount("$owed"), capacity]}, _amount("$debt")]}
+    return {
+        "owed": {"$max": [0, {"$subtract": [owed, covered]}]},
+        "granted_at": {"$max": [NOW, since]},  # $$NOW is when the command began, which may precede another's write.
+    }
+
+
+def _stored(rate: object, capacity: object, quota: Quota | None = None) -> dict[str, Any]:
+    """Return the fields that split `owed` at the burst, and say when the limiter of a tenant or key is idle."""
+    paying_ms = {"$min": [{"$divide": [{"$multiply": ["$owed", 1000]}, rate]}, LONGEST_WAIT_S * 1000]} if rate else 0
+    idle_at = {"$add": ["$granted_at", IDLE_AFTER // _MS, paying_ms]}
+    is_divided = quota.is_divided if quota else f"${IDLE_AT}"
+    return {
+        "owed": {"$min": ["$owed", capacity]},
+        "debt": {"$cond": [{"$gt": ["$owed", capacity]}, {"$subtract": ["$owed", capacity]}, "$$REMOVE"]},
+        IDLE_AT: {"$cond": [is_divided, idle_at, "$$REMOVE"]},
+    }
+
+
+HAS_RATE = {"granted_at": {"$type": "date"}, "rate": {"$gt": 0}}
+"""The filter that `refunding` and `adding_cost` need."""
+
+_OWN_CAPACITY = {"$max": [{"$sum": ["$burst"]}, {"$add": [1, {"$multiply": ["$rate", BURST_S]}]}]}
+
+
+def refunding(unused: Unused) -> Stages:
+    """Return the update that refunds the cost of unused permits; see `LimiterStore.give_back`."""
+    elapsed_ms = {"$max": [0, {"$subtract": ["$granted_at", unused.since]}]}
+    refunded = {"$max": [0, {"$subtract": [unused.cost, {"$multiply": [elapsed_ms, "$rate", 0.001]}]}]}
+    owed = {"$max": [0, {"$subtract": [{"$add": [_amount("$owed"), _amount("$debt")]}, refunded]}]}
+    return [{"$set": {"owed": owed}}, {"$set": _stored("$rate", _OWN_CAPACITY)}]
+
+
+def adding_cost(difference: float) -> Stages:
+    """Return the update of `LimiterStore.add_cost`."""
+    owed = {"$max": [0, {"$add": ["$owed", difference]}]}
+    stages = (_settled("$rate", _OWN_CAPACITY), {"owed": owed}, _stored("$rate", _OWN_CAPACITY))
+    return [{"$set": stage} for stage in stages]
+
+
+def ticket_update(ticket: Ticket) -> Stages:
+    """Return the update that adds a ticket, or replaces its holder's."""
+    others = _other_tickets({"$literal": [ticket.holder]})
+    return [{"$set": {"tickets": {"$concatArrays": [others, {"$literal": [ticket._asdict()]}]}}}]
+
+
+def _served(queue: str) -> dict[str, Any]:
+    """Return the expression for the holders whose tickets a grant has used."""
+    effect_ids = {"$slice": ["$free.permit.effect_id", "$granted.count"]}
+    return {"$concatArrays": [effect_ids, {"$cond": ["$granted.count", {"$literal": [queue]}, []]}]}
+
+
+def _other_tickets(holders: object) -> dict[str, Any]:
+    is_kept = {
+        "$and": [{"$gt": ["$$this.until", NOW]}, {"$not": [{"$in": [{"$ifNull": ["$$this.holder", ""]}, holders]}]}]
+    }
+    return {"$filter": {"input": {"$cond": [{"$isArray": "$tickets"}, "$tickets", []]}, "cond": is_kept}}
+
+
+def _counted(count: object) -> dict[str, Any]:
     """Return the fields that count the starts of this minute and of the previous one."""
     minute = {"$floor": {"$multiply": [{"$toLong": "$granted_at"}, 1 / _MINUTE_MS]}}
     is_same = {"$eq": ["$minute", minute]}
     is_next = {"$eq": ["$minute", {"$subtract": [minute, 1]}]}
     return {
         "minute": minute,
-        "starts": {"$sum": [{"$cond": [is_same, "$starts", 0]}, {"$toLong": "$granted"}]},
+        "starts": {"$sum": [{"$cond": [is_same, "$starts", 0]}, {"$toLong": count}]},
         "earlier_starts": {"$cond": [is_same, "$earlier_starts", {"$cond": [is_next, "$starts", 0]}]},
     }
 
 
+def adding_starts(minute: int, count: int) -> Stages:
+    """Return the update that counts starts of this or the previous minute in another limiter."""
+    granted_at = {"$max": [NOW, _date("$granted_at")]}
+    is_current = {"$eq": ["$minute", minute]}
+    is_previous = {"$eq": ["$minute", minute + 1]}
+    added = {
+        "starts": {"$sum": ["$starts", {"$cond": [is_current, count, 0]}]},
+        "earlier_starts": {"$sum": ["$earlier_starts", {"$cond": [is_previous, count, 0]}]},
+    }
+    return [{"$set": {"granted_at": granted_at}}, {"$set": _counted(0)}, {"$set": added}]
+
+
 def starts_since(stored: Mapping[str, Any], since: datetime) -> int:
     """Return a limiter's starts from the beginning of the previous minute."""
-    is_current = stored.get("minute") == in_ms(since) // _MINUTE_MS + 1
-    return stored_count(stored, "starts") + (stored_count(stored, "earlier_starts") if is_current else 0)
+    minutes = stored_count(stored, "minute") - in_ms(since) // _MINUTE_MS
+    counts = (stored_count(stored, "starts"), stored_count(stored, "earlier_starts"))
+    return sum(counts[: max(0, minutes + 1)])
 
 
 def waiting_update(waiting: WaitingQueue) -> Stages:
@@ -109,7 +196,7 @@ def _moved_last(waiting: WaitingQueue) -> dict[str, Any]:
     return {"$slice": [{"$concatArrays": [others, {"$literal": [waiting._asdict()]}]}, -_MAX_QUEUES]}
 
 
-def holding(length: timedelta, by: str) -> Stages:
+def holding(key: str, length: timedelta, by: str) -> Stages:
     """Return the update that sets a limiter's hold, unless it has a longer one.
 
     A new document also gets `granted_at`, without which it would never expire.
@@ -122,18 +209,33 @@ def holding(length: timedelta, by: str) -> Stages:
         "held_at": {"$cond": [is_longer, NOW, "$held_at"]},
         "granted_at": {"$ifNull": ["$granted_at", NOW]},
     }
+    if mark := divided_mark(key):
+        fields |= {**mark, IDLE_AT: {"$ifNull": [f"${IDLE_AT}", until]}}
     return [{"$set": fields}]
 
 
-def operating(override: Override | None, hold: Hold | None) -> Stages:
+def divided_mark(key: str) -> dict[str, Any]:
+    """Return the field that marks the controls of one tenant or key, or nothing for those of a whole limit."""
+    limit = limit_of(key)
+    return {} if limit == key else {"limit": {"$literal": limit}}
+
+
+def control_ids(keys: Collection[str]) -> list[str]:
+    """Return the ids of the operators' documents that apply to these limiters."""
+    return list(dict.fromkeys(OPERATED + one for key in keys for one in control_keys(key)))
+
+
+def operating(key: str, override: Override | None, hold: Hold | None) -> Stages:
     """Return the update that stores an operator's override and hold. An unchanged hold keeps its `held_at`."""
     until = hold.until if hold else None
-    fields = {
+    fields: dict[str, Any] = {
         "override": {"$literal": asdict(override) if override else None},
         "held_until": until,
         "held_by": {"$literal": hold.by if hold else None},
         "held_at": {"$cond": [{"$eq": ["$held_until", until]}, "$held_at", NOW]} if hold else None,
     }
+    if mark := divided_mark(key):
+        fields |= {**mark, IDLE_AT: "$$REMOVE" if override else until or NOW}
     return [{"$set": fields}]
 
 
@@ -148,11 +250,11 @@ def _version(field: str, after: datetime) -> dict[str, Any]:
 
 def control_stages(now: datetime) -> Stages:
     """Return the stages that read what `decode_controls` needs."""
-    in_force = [{field: {"$gt": after}} for field, after in _in_force(now).items()]
+    in_force = [{"limit": None, field: {"$gt": after}} for field, after in _in_force(now).items()]
     version = {"$add": [_version(field, after) for field, after in _in_force(now).items()]}
     return [
         {"$match": {"$or": in_force}},
-        {"$project": {"held_until": 1, "held_by": 1, "override": 1, "version": version}},
+        {"$project": {"held_until": 1, "held_by": 1, "override": 1, "control_version": version}},
     ]
 
 
@@ -162,7 +264,10 @@ def version_stages(now: datetime) -> list[Stages]:
     The version is the sum of the times at which the current holds end and at which the overrides were set.
     """
     return [
-        [{"$match": {field: {"$gt": after}}}, {"$group": {"_id": None, "version": {"$sum": _version(field, after)}}}]
+        [
+            {"$match": {"limit": None, field: {"$gt": after}}},
+            {"$group": {"_id": None, "version": {"$sum": _version(field, after)}}},
+        ]
         for field, after in _in_force(now).items()
     ]
 
@@ -173,7 +278,7 @@ def decode_controls(documents: Iterable[Mapping[str, Any]]) -> Controls:
     holds: dict[str, Hold] = {}
     version = 0
     for document in documents:
-        version += document["version"]
+        version += document.get("control_version", 0)
         key = str(document["_id"]).removeprefix(OPERATED)
         if override := decode_override(document):
             overrides[key] = override
@@ -209,8 +314,9 @@ def _decode_replaced(stored: object, values: Mapping[str, Any]) -> dict[str, Any
 def decode_quota(stored: Mapping[str, Any]) -> Quota | None:
     """Return the limit with these values, if they are valid."""
     values = {name: stored.get(name) for name in OVERRIDABLE}
+    divisions: dict[str, Any] = {name: stored.get(name) is True for name in ("per_tenant", "per_key")}
     try:
-        return Quota(stored_text(stored, "key"), per_tenant=stored.get("per_tenant") is True, **values)
+        return Quota(stored_text(stored, "key"), **values, **divisions)
     except InvalidInputError:
         return None
 
@@ -219,6 +325,11 @@ def _entries(field: str, names: Sequence[str], condition: object) -> dict[str, A
     """Select those entries of a list that meet a condition, and are two texts and a time."""
     valid = map(_has_type, (f"$$this.{name}" for name in names), ("string", "string", "date"))
     return {"$filter": {"input": {"$cond": [{"$isArray": field}, field, []]}, "cond": {"$and": [*valid, condition]}}}
+
+
+def _amount(field: str) -> dict[str, Any]:
+    """Return an expression for a stored cost, which is 0 if it is damaged. NaN sorts below every number."""
+    return {"$cond": [{"$and": [{"$isNumber": field}, {"$gt": [field, 0]}, {"$lt": [field, math.inf]}]}, field, 0]}
 
 
 def _date(field: str) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Define what a limit allows.
 
 `Limit` is the public class for a limit that several tasks or bots share. `Quota` has the values of any limit, whether
-it is shared or belongs to one task or bot.
+it is shared or belongs to one task or bot. A limit is divided if each tenant or each key has its own limiter.
 """
 
 from __future__ import annotations
@@ -10,17 +10,24 @@ import re
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import join_key, require_id
+from outbox_core.common.ids import join_key, require_id, split_key
+from outbox_core.common.user_code import require_synchronous
+from outbox_core.engine.limits.charges import as_cost, charge_for
 from outbox_core.errors import ConfigurationError, InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
+
+    from outbox_core.engine.limits.charges import Charges
 
 BURST_S = 0.25
 """The seconds of unused rate that are always saved, so that a worker that wakes late loses no starts."""
 
 SHARED = "#limit:"
 """The prefix of a `Limit`'s key. It lets a `Limit` have the same name as a task."""
+
+MAX_LIMITS = 5
+"""The most limits that one task can have."""
 
 _MAX_CONCURRENCY = 1_000
 _MAX_BURST = 1_000_000
@@ -41,6 +48,7 @@ class Quota:
     burst: int | None = None
     concurrency: int | None = None
     per_tenant: bool = False
+    per_key: bool = False
     rate: float = field(init=False)
     """`rate_limit` in starts per second, or 0 if there is none."""
 
@@ -51,8 +59,9 @@ class Quota:
             require_between("burst", self.burst, 1, _MAX_BURST)
         if self.concurrency is not None:
             require_between("concurrency", self.concurrency, 1, _MAX_CONCURRENCY)
-        if self.per_tenant not in (True, False):
-            raise InvalidInputError(f"per_tenant: {self.per_tenant!r:.80} must be True or False")
+        for name, value in (("per_tenant", self.per_tenant), ("per_key", self.per_key)):
+            if value not in (True, False):
+                raise InvalidInputError(f"{name}: {value!r:.80} must be True or False")
 
     @property
     def name(self) -> str:
@@ -69,9 +78,20 @@ class Quota:
         """Whether it has a rate or a concurrency."""
         return bool(self.concurrency or self.rate)
 
-    def limiter_key(self, tenant_id: str) -> str:
-        """Return the key of a tenant's limiter. For "", return the key that applies to all tenants."""
-        return join_key(tenant_id, self.key) if self.per_tenant and tenant_id else self.key
+    @property
+    def is_divided(self) -> bool:
+        """Whether each tenant or each key has its own limiter."""
+        return self.per_tenant or self.per_key
+
+    def limiter_key(self, tenant_id: str, digest: str = "") -> str:
+        """Return the key of the limiter of a tenant and a key's digest. With "", it applies to all of them."""
+        of_tenant = join_key(tenant_id, self.key) if self.per_tenant and tenant_id else self.key
+        return join_key(of_tenant, digest) if self.per_key and digest else of_tenant
+
+    def digest_in(self, charges: Charges) -> str:
+        """Return the digest of a call's key under this limit, or "" if it has none."""
+        key = charge_for(charges, self.key).key if self.per_key else None
+        return key.digest if key else ""
 
     def changed(self, values: Mapping[str, Any]) -> Quota:
         """Return a copy with other values. Unless they include a burst, a lower rate lowers it in proportion."""
@@ -84,7 +104,22 @@ class Quota:
         """Describe it for an operator."""
         values = {"concurrency": self.concurrency, "rate_limit": self.rate_limit, "burst": self.rate and self.burst}
         text = " and ".join(f"{name}={value}" for name, value in values.items() if value)
-        return f"{text} {'per tenant' if self.per_tenant else 'across all tenants'}" if text else "unlimited"
+        parts = [name for name, applies in (("tenant", self.per_tenant), ("key", self.per_key)) if applies]
+        scope = f"per {' and '.join(parts)}" if parts else "across all tenants"
+        return f"{text} {scope}" if text else "unlimited"
+
+
+def control_keys(limiter_key: str) -> list[str]:
+    """Return the keys whose overrides and holds apply to a limiter, from the whole limit's to its own."""
+    parts = split_key(limiter_key)
+    of_tenant = limiter_key if parts[0].startswith(SHARED) else join_key(*parts[:2])
+    return list(dict.fromkeys((limit_of(limiter_key), of_tenant, limiter_key)))
+
+
+def limit_of(limiter_key: str) -> str:
+    """Return the `Quota.key` of the limit that a limiter belongs to."""
+    parts = split_key(limiter_key)
+    return next((part for part in parts if part.startswith(SHARED)), parts[-1])
 
 
 _defined: dict[str, Quota] = {}
@@ -103,8 +138,8 @@ class Limit:
     ```
 
     `rate_limit` is written as in Celery, and `burst` calls may start at once after a quiet time. With `per_tenant`,
-    each tenant has the whole limit. Raises ConfigurationError if a value is invalid, or this process has another
-    definition of the name.
+    each tenant has the whole limit. With `per_key`, each key has; see `using`. Raises ConfigurationError if a value is
+    invalid, or this process has another definition of the name.
     """
 
     name: str
@@ -113,6 +148,7 @@ class Limit:
     burst: int | None = None
     concurrency: int | None = None
     per_tenant: bool = False
+    per_key: bool = False
     quota: Quota = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -128,6 +164,29 @@ class Limit:
             )
         object.__setattr__(self, "quota", quota)
 
+    def using(
+        self, *, key: Callable[..., object] | None = None, cost: Callable[..., object] | float | None = None
+    ) -> LimitUse:
+        """Return this limit with the key and the cost of one task's calls, for that task's option `limit`.
+
+        ```python
+        users = Limit("users", concurrency=3, per_key=True)
+        tokens = Limit("tokens", rate_limit="90000/m")
+
+        @durable_task(limit=[users.using(key=lambda user, text: user), tokens.using(cost=lambda user, text: len(text))])
+        def ask(user, text):
+            return f"Asked for {user}"
+        ```
+
+        The functions get the call's arguments when it is sent. `key` is required with `per_key`, and returns a string,
+        int, UUID, ObjectId or None. `cost` is a number or a function that returns one: how much of the rate a call
+        uses, instead of 1. Raises ConfigurationError if they do not suit the limit.
+        """
+        try:
+            return LimitUse(self, key, cost)
+        except InvalidInputError as error:
+            raise ConfigurationError(f"Limit {self.name!r}: {error}") from None
+
     def _validated(self) -> Quota:
         quota = Quota(
             SHARED + require_id(self.name, "name"),
@@ -135,11 +194,48 @@ class Limit:
             burst=self.burst,
             concurrency=self.concurrency,
             per_tenant=self.per_tenant,
+            per_key=self.per_key,
         )
         if not quota.limits:
             raise InvalidInputError('it needs rate_limit or concurrency, for example rate_limit="10/s"')
         require_rate_for_burst(quota)
         return quota
+
+
+@dataclass(frozen=True, slots=True)
+class LimitUse:
+    """A `Limit` with the key and the cost of one task's calls. `Limit.using` returns it."""
+
+    limit: Limit
+    key: Callable[..., object] | None = None
+    cost: Callable[..., object] | float | None = None
+
+    def __post_init__(self) -> None:
+        if self.limit.per_key and self.key is None:
+            raise InvalidInputError("it is per_key, so it needs a key function: .using(key=lambda user: user)")
+        if self.key is not None and not callable(self.key):
+            raise InvalidInputError(f"key: {self.key!r:.80} is not a function; use for example `lambda user: user`")
+        if self.key is not None and not self.limit.per_key:
+            raise InvalidInputError("key: needs a Limit with per_key=True")
+        if self.cost is not None and not self.limit.quota.rate:
+            raise InvalidInputError("cost: needs a Limit with a rate_limit, because concurrency ignores costs")
+        if self.cost is not None and not callable(self.cost):
+            as_cost(self.cost)
+        for name, function in (("key", self.key), ("cost", self.cost)):
+            if callable(function):
+                require_synchronous(function, name, InvalidInputError)
+
+    @property
+    def has_charge(self) -> bool:
+        """Whether each call needs a key or a cost."""
+        return self.key is not None or self.cost is not None
+
+    def is_lacking(self, charges: Charges) -> bool:
+        """Return whether a call with these charges lacks the key or the cost that it needs."""
+        charge = charge_for(charges, self.limit.quota.key)
+        lacks_key = self.key is not None and charge.key is None
+        lacks_cost = self.cost is not None and charge.cost is None
+        return lacks_key or lacks_cost
 
 
 def is_limit_name(name: object) -> bool:

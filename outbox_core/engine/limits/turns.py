@@ -4,25 +4,38 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.engine.limits.limiters import (
+    LONGEST_WAIT_S,
     NOT_WAITING,
-    RESERVED_FOR,
     TENANT_LIMIT,
     TURN_KEPT,
     Limiter,
+    Offer,
     Permit,
     PermitRequest,
-    Survey,
     WaitingQueue,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
-    from outbox_core.engine.limits.controls import Controls
     from outbox_core.engine.limits.quotas import Quota
+    from outbox_core.engine.limits.survey import Survey
+
+
+class Owner(NamedTuple):
+    """A limit as the code has it, with the tenant and the digest that choose one of its limiters."""
+
+    quota: Quota
+    tenant_id: str
+    digest: str = ""
+
+    @property
+    def key(self) -> str:
+        """The key of the limiter."""
+        return self.quota.limiter_key(self.tenant_id, self.digest)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,31 +51,30 @@ class NextTurn:
 class QueueLimit:
     """One limiter, as one stored queue sees it during one claim. If all tenants share it, `tenant_id` is any one."""
 
-    def __init__(self, quota: Quota, queue: str, tenant_id: str, survey: Survey, controls: Controls) -> None:
-        self.quota = quota = controls.applied(quota, tenant_id)
+    def __init__(self, owner: Owner, queue: str, survey: Survey) -> None:
+        self.owner = owner
+        self.quota = quota = survey.controls.applied(*owner)
         self.queue = queue
-        self.tenant_id = tenant_id
-        self.key = quota.limiter_key(tenant_id)
-        self._is_slots = quota.key == TENANT_LIMIT
+        self.tenant_id = owner.tenant_id
+        self.key = owner.key
+        self.is_slots = quota.key == TENANT_LIMIT
         stored = survey.limiters[self.key]
         rows = survey.permitted
         self._ended = [permit for permit in stored.permits if permit.has_ended(rows.get(permit.effect_id), stored.now)]
         self.was_full = 0 < (quota.concurrency or 0) <= len(stored.permits)
         """Whether the concurrency was used up, counting the permits that have ended but are still stored."""
-        self.offers: Sequence[Mapping[str, Any]] = ()
-        """The due effects for which the claim may request permits."""
-        self.count = 0
-        """How many permits the claim requests."""
-        self.more = False
-        """Whether another claim may succeed at once."""
-        self.note(stored.current(quota, controls.hold(quota, tenant_id), self._ended))
+        self.was_asked = False
+        """Whether this claim has requested permits."""
+        self.is_held_for_all = survey.controls.hold(quota).until > stored.now
+        """Whether a hold applies to the whole limit."""
+        self.note(stored.current(quota, survey.controls.hold(*owner), self._ended))
         self.is_claiming = any(rows[one.effect_id].get("claim_id") != one.claim_id for one in self.limiter.permits)
         """Whether another claim has a permit, but has not claimed its effect yet."""
 
     def note(self, limiter: Limiter) -> None:
         """Update what this queue knows from the latest state of the limiter.
 
-        `wait_s` becomes the time until the hold and the rate allow a start, and `Admission` also sets it for a batch.
+        `wait_s` becomes the time until the hold and the rate allow a start, and is also set for a filling batch.
         That start `is_reserved` if no other queue may use it. Otherwise `next_turn` may name the queue that gets it.
         """
         self.limiter = limiter = limiter.seen_from(self.queue)
@@ -75,9 +87,25 @@ class QueueLimit:
         """Whether an earlier claim may have been refused: the concurrency was used up, or another queue waits."""
         return self.was_full or self.limiter.first_other(self.queue) is not None
 
-    def available(self, wanted: int) -> int:
-        """Return how many starts the limiter allows, up to `wanted`."""
-        return self.limiter.available(self.quota, wanted)
+    @property
+    def is_open(self) -> bool:
+        """Whether the limiter allows a start, apart from any tickets."""
+        return self.limiter.allows(self.quota)
+
+    def most_starts(self, wanted: int) -> int:
+        """Estimate how many starts the limiter allows, up to `wanted`."""
+        offers = [Offer(Permit("", "", NOT_WAITING), self.limiter.last_cost)] * wanted
+        return sum(self.limiter.allows(self.quota, offers[:count]) for count in range(wanted))
+
+    @property
+    def is_full(self) -> bool:
+        """Whether nothing can start until a run ends."""
+        return 0 < (self.quota.concurrency or 0) <= len(self.limiter.permits)
+
+    @property
+    def is_contested(self) -> bool:
+        """Whether another stored queue has used the limiter last."""
+        return self.limiter.queue not in {"", self.queue}
 
     def _turn_of(self, other: WaitingQueue, limiter: Limiter) -> NextTurn | None:
         """Return another queue's turn, or None if the concurrency is used up. The end of a run then wakes it."""
@@ -109,18 +137,16 @@ class QueueLimit:
         own = limiter.find_queue(self.queue)
         return own is not None and own.until > limiter.now
 
-    def request(self, claim_id: str, wanted: int, *, is_batch: bool) -> PermitRequest:
-        """Return the request for `count` of the `offers`."""
-        now = self.limiter.now
-        interval = timedelta(seconds=1 / self.quota.rate if self.quota.rate else 0)
-        waits = min(wanted, len(self.offers)) > self.count
+    def request(self, offers: Sequence[Offer], count: int, tenant_id: str, *, waits: bool) -> PermitRequest:
+        """Return the request for `count` of the offers. If the queue `waits` for more, it keeps a permit reserved."""
+        cost = max(1.0, offers[count - 1].cost)
+        interval = timedelta(seconds=min(cost / self.quota.rate, LONGEST_WAIT_S) if self.quota.rate else 0)
         return PermitRequest(
             quota=self.quota,
-            tenant_id=self.offers[self.count - 1]["tenant_id"],
+            tenant_id=tenant_id,
             queue=self.queue,
-            count=self.count,
-            offers=[Permit(row["_id"], claim_id, now + RESERVED_FOR) for row in self.offers],
+            count=count,
+            offers=offers,
             ended=self._ended,
-            waits_until=now + interval + TURN_KEPT if waits else NOT_WAITING,
-            most_permits=len(self.limiter.permits) + self.count if is_batch and not self._is_slots else 0,
+            waits_until=self.limiter.now + interval + TURN_KEPT if waits else NOT_WAITING,
         )

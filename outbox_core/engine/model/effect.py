@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.keys.named import Named
     from outbox_core.engine.keys.staged import StagedKey
+    from outbox_core.engine.limits.charges import Charges
     from outbox_core.engine.model.chunks import Chunk
     from outbox_core.engine.model.deadlines import Deadline
     from outbox_core.engine.model.flow import OrderingKey, Placement
@@ -326,6 +327,8 @@ class Effect:
     """Whether its document must outlast a short retention, so that a relay or schedule cannot store it again."""
     refusals: int = 0
     """How often a webhook's endpoint has postponed it with Retry-After."""
+    charges: Charges = ()
+    """Its keys and costs under its limits."""
 
     @property
     def task_id(self) -> str:
@@ -359,6 +362,8 @@ class Reservation:
     """When they were chosen, in server time."""
     is_batch: bool = False
     """Whether the rows of each tenant form one batch."""
+    may_be_parked: bool = False
+    """Whether the effects may also be in the parked queue, which the claim then takes them out of."""
 
 
 class DueEffect(NamedTuple):
@@ -406,6 +411,8 @@ class Claim:
     """How many malformed effects the claim has marked as failed."""
     lost: int = 0
     """How many of the chosen effects other workers claimed first."""
+    tenants_with_rate: frozenset[str] = frozenset()
+    """The tenants whose effects were claimed under a rate limit."""
 
     def __post_init__(self) -> None:
         if not self.claim_id:
@@ -513,6 +520,8 @@ class NewTask:
     """Set if its sender could not compute its task's keys; see `engine/keys/named.py`."""
     key: OrderingKey | None = None
     """Its ordering key."""
+    charges: Charges = ()
+    """Its keys and costs under its task's limits."""
     kept_position: int = 0
     """The position in that key of the task that it stands in for, or 0 for a new position."""
     unique: Unique | None = None

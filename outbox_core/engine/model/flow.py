@@ -5,7 +5,7 @@ These options decide where and when work runs: its queue, priority, limit, batch
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
@@ -13,15 +13,17 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import as_id, fitting_id, join_key
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import require_synchronous
-from outbox_core.engine.limits.quotas import Limit, Quota, require_between
+from outbox_core.engine.limits.charges import charge_fields
+from outbox_core.engine.limits.quotas import MAX_LIMITS, Limit, LimitUse, Quota, require_between
 from outbox_core.engine.model.batches import Batch
 from outbox_core.engine.model.stored_queues import is_queue_name, limited_queue
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from outbox_core.common.limits import Limits
+    from outbox_core.engine.limits.charges import Charges
 
 
 LAUNCH_KEYS = "#launch|"
@@ -113,10 +115,13 @@ class Placement:
     position: int = 0
     """Its order among the effects of its key."""
 
+    charges: Charges = ()
+    """The keys and costs under its limits, if it is given new ones."""
+
     def fields(self) -> dict[str, Any]:
         """Return the stored fields."""
         key_fields = self.key.fields(self.position, self.rank) if self.key else {}
-        return {"queue": self.queue or None, "rank": self.rank, **key_fields}
+        return {"queue": self.queue or None, "rank": self.rank, **key_fields, **charge_fields(self.charges)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,19 +138,22 @@ class Flow:
     per_tenant: bool = False
     ordering_key: Callable[..., object] | None = None
     on_dead_letter: str = "block"
-    limit: Limit | None = None
+    limit: Limit | LimitUse | Sequence[Limit | LimitUse] | None = None
     batch: Batch | None = None
+    uses: tuple[LimitUse, ...] = field(init=False, repr=False, compare=False)
+    """The members of `limit`."""
 
     def __post_init__(self) -> None:
         own = Quota("", rate_limit=self.rate_limit, concurrency=self.concurrency, per_tenant=self.per_tenant)
-        if not isinstance(self.limit, Limit | None):
-            raise InvalidInputError(f'limit: {self.limit!r:.80} is not a Limit, such as Limit("api", rate_limit="5/s")')
-        if self.limit and (own.limits or own.per_tenant):
-            raise InvalidInputError(
-                "limit: cannot be combined with rate_limit, concurrency or per_tenant; pass those to the Limit"
-            )
+        object.__setattr__(self, "uses", _parse_uses(self.limit))
+        if len(self.uses) + own.limits > MAX_LIMITS:
+            raise InvalidInputError(f"limit: a task can have at most {MAX_LIMITS} limits, including its own")
+        if self.uses and self.per_tenant and not own.limits:
+            raise InvalidInputError("per_tenant: does not apply to limit; pass it to the Limit")
         if not isinstance(self.batch, Batch | None):
             raise InvalidInputError(f'batch: {self.batch!r:.80} is not a Batch, such as Batch(size=500, wait="2s")')
+        if self.batch and any(use.limit.per_key for use in self.uses):
+            raise InvalidInputError("limit: the calls of a batch run together, so their limits cannot be per_key")
         if self.batch and self.ordering_key is not None:
             raise InvalidInputError(_BATCH_HAS_NO_ORDER)
         if not is_queue_name(self.queue):
@@ -161,17 +169,30 @@ class Flow:
     @property
     def limited(self) -> bool:
         """Whether the code sets a concurrency or a rate, so that each start needs a permit from the limiter."""
-        return bool(self.concurrency or self.rate_limit or self.limit)
+        return bool(self.concurrency or self.rate_limit or self.uses)
 
-    def quota(self, bot_id: str) -> Quota:
-        """Return the limit that the code gives to a bot or task. It may limit nothing."""
-        if self.limit:
-            return self.limit.quota
-        return _own_quota(bot_id, rate_limit=self.rate_limit, concurrency=self.concurrency, per_tenant=self.per_tenant)
+    @property
+    def has_charges(self) -> bool:
+        """Whether each call needs a key or a cost."""
+        return any(use.has_charge for use in self.uses)
+
+    def lacks_charges(self, charges: Charges) -> bool:
+        """Return whether a call with these charges lacks a key or a cost that it needs."""
+        return any(use.is_lacking(charges) for use in self.uses)
+
+    def quotas(self, bot_id: str) -> tuple[Quota, ...]:
+        """Return the limits that the code gives to a bot or task. Without any, return one that limits nothing."""
+        own = _own_quota(bot_id, rate_limit=self.rate_limit, concurrency=self.concurrency, per_tenant=self.per_tenant)
+        shared = tuple(use.limit.quota for use in self.uses)
+        return (own, *shared) if own.limits or not shared else shared
 
     def stored_queue(self, queue: str, bot_id: str) -> str:
         """Return the stored queue for an application's `queue`. A task or bot with a limit or batch has its own."""
-        return limited_queue(queue, bot_id) if self.limited or self.batch else queue
+        return self.separate_queue(queue, bot_id) if self.limited or self.batch else queue
+
+    def separate_queue(self, queue: str, bot_id: str) -> str:
+        """Return the stored queue in which the calls wait for permits."""
+        return limited_queue(queue, bot_id, is_keyed=self.has_charges or len(self.quotas(bot_id)) > 1)
 
     def key(self, scope: str, value: object) -> OrderingKey | None:
         """Return the ordering key for an application's value, or None if that is None or "".
@@ -190,6 +211,30 @@ class Flow:
 
 
 _own_quota = lru_cache(maxsize=10_000)(Quota)
+
+
+def _parse_uses(option: object) -> tuple[LimitUse, ...]:
+    """Convert the option `limit`, which is one limit or a list of them."""
+    if option is None:
+        return ()
+    uses: dict[str, LimitUse] = {}
+    for member in option if isinstance(option, list | tuple) else [option]:
+        use = _parse_use(member)
+        if use.limit.name in uses:
+            raise InvalidInputError(f"limit: {use.limit.name!r} is given twice; a task can use each Limit once")
+        uses[use.limit.name] = use
+    return tuple(uses.values())
+
+
+def _parse_use(member: object) -> LimitUse:
+    if isinstance(member, LimitUse):
+        return member
+    if not isinstance(member, Limit):
+        raise InvalidInputError(f'limit: {member!r:.80} is not a Limit, such as Limit("api", rate_limit="5/s")')
+    try:
+        return LimitUse(member)
+    except InvalidInputError as error:
+        raise InvalidInputError(f"limit: {member.name!r}: {error}") from None
 
 
 def _require_function(value: object) -> None:

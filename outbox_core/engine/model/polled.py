@@ -37,7 +37,7 @@ class DueSchedule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Polled:
-    """The result of a poll. The last three fields answer the `LimitReads` of `engine/store/polling.py`."""
+    """The result of a poll. The last four fields answer the `LimitReads` of `engine/store/polling.py`."""
 
     waiting: Sequence[Waiting]
     """A sample of the pending work."""
@@ -63,5 +63,7 @@ class Polled:
     """The tenants that have effects in the queues of `LimitReads.searched`."""
     joining_batches: Sequence[Waiting] = ()
     """The calls of batched tasks that are about to become due."""
+    lines: Sequence[Waiting] = ()
+    """The parked queues of all workers, each with the time at which its first line is due."""
     controls: int | None = None
     """The version of the limits' holds and overrides, or None if it was not read."""

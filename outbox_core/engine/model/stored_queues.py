@@ -14,6 +14,12 @@ Either name can have one of these suffixes, which makes it a separate queue:
   `on`, may claim. For example, if worker A claims a call of `invoice` that only worker B's release can run, A moves the
   call to this queue, and B claims it there.
 - `#limit:#endpoint:DIGEST` has the webhook deliveries to one URL that is busy or on hold.
+
+The separate queue of a task can have two more marks, directly after `QUEUE`:
+
+- `#keyed:` has the calls that have several limits, a key or a cost. Release 0.6.0 cannot enforce these, and does not
+  claim from it.
+- `#parked:`, which comes first, has the calls that wait in the line of a full key; see `engine/limits/lines.py`.
 """
 
 from __future__ import annotations
@@ -22,6 +28,8 @@ MAX_QUEUE_CHARS = 200
 _LEFT = "#left:"
 _LIMIT = "#limit:"
 _LARGE = "#large:"
+_KEYED = "#keyed:"
+PARKED = "#parked:"
 ENDPOINT = "#endpoint:"
 """The prefix of the key of an endpoint's hold. The same key ends the name of the endpoint's stored queue."""
 
@@ -32,9 +40,35 @@ def is_queue_name(name: object) -> bool:
     return valid and name == broker_queue(str(name))
 
 
-def limited_queue(queue: str, key: str) -> str:
+def limited_queue(queue: str, key: str, *, is_keyed: bool = False) -> str:
     """Return the separate queue for `key`, which is the id of a task or bot, or another `limiter_key`."""
-    return f"{queue}{_LIMIT}{key}"
+    marked = _marked(queue, _KEYED) if is_keyed else queue
+    return f"{marked}{_LIMIT}{key}"
+
+
+def _marked(queue: str, mark: str) -> str:
+    name = broker_queue(queue)
+    return name + mark + queue.removeprefix(name)
+
+
+def parked_queue(queue: str) -> str:
+    """Return the stored queue in which the calls of a separate queue are parked."""
+    return _marked(unparked_queue(queue), PARKED)
+
+
+def unparked_queue(queue: str) -> str:
+    """Return the stored queue from which a parked queue's calls have come, or any other unchanged."""
+    return queue.replace(PARKED, "", 1)
+
+
+def is_parked(queue: str) -> bool:
+    """Return whether a stored queue is a `parked_queue`."""
+    return PARKED in queue
+
+
+def unkeyed_queue(queue: str) -> str:
+    """Return the form of a stored queue that release 0.6.0 claims from."""
+    return unparked_queue(queue).replace(_KEYED, "", 1)
 
 
 def is_separate(queue: str) -> bool:
@@ -79,14 +113,14 @@ def broker_queue(queue: str) -> str:
 
 
 def unlimited_queue(queue: str) -> str:
-    """Return a stored queue without its `#limit:` suffix."""
-    return queue.partition(_LIMIT)[0]
+    """Return a stored queue without its `#limit:` suffix, and the marks that belong to it."""
+    return unkeyed_queue(queue.partition(_LIMIT)[0])
 
 
 def large_queue(queue: str) -> str:
     """Return the stored queue of the large calls that belong to a stored queue."""
     large = broker_queue(queue) + _LARGE
-    return limited_queue(large, key) if (key := limiter_key(queue)) else large
+    return limited_queue(large, key, is_keyed=_KEYED in queue) if (key := limiter_key(queue)) else large
 
 
 def moved_queue(queue: str, to: str) -> str:
@@ -112,9 +146,9 @@ def stored_forms(queue: str, default_queue: str) -> tuple[str, ...]:
     return moved_queue(queue, ""), moved_queue(queue, default_queue)
 
 
-def queue_prefixes(queue: str) -> tuple[str, str]:
-    """Return the prefixes of the large and the separate queues of an application's queue, in sort order."""
-    return queue + _LARGE, queue + _LIMIT
+def queue_prefixes(queue: str) -> tuple[str, ...]:
+    """Return the prefixes of the other stored queues of an application's queue in sort order, except the parked."""
+    return queue + _KEYED, queue + _LARGE, queue + _LIMIT
 
 
 TICKS_SUFFIX = ".outbox-ticks"

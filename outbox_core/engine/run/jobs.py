@@ -16,7 +16,6 @@ from outbox_core.engine.extending import Accepting
 from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.job import Job, Result
 from outbox_core.engine.model.outcomes import Failed, Hung, PassedOver, Postponed, Refused, Rerouted
-from outbox_core.engine.model.stored_queues import limiter_key
 from outbox_core.engine.run.revocations import apply_revocations, jobs_to_check
 from outbox_core.engine.run.running import contended
 from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError
@@ -78,10 +77,10 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
             held.skip(job, Result(outcome))
     if not (runnable and runnable[0].effect.batch_size):
         return runnable
-    return _join_batches(runtime, held, runnable)
+    return _join_batches(held, runnable, claim)
 
 
-def _join_batches(runtime: EngineRuntime, held: HeldJobs, jobs: Sequence[Job]) -> list[Job]:
+def _join_batches(held: HeldJobs, jobs: Sequence[Job], claim: Claim) -> list[Job]:
     """Join each tenant's jobs into a batch, and return the first job of each, which stands for its batch.
 
     A batch whose calls differ in their headers needs several calls of the function. A permit under a rate limit allows
@@ -90,9 +89,8 @@ def _join_batches(runtime: EngineRuntime, held: HeldJobs, jobs: Sequence[Job]) -
     batches = defaultdict(list)
     for job in jobs:
         batches[job.effect.tenant_id].append(job)
-    if quota := runtime.quota(limiter_key(jobs[0].effect.queue)):
-        for tenant_id, batch in batches.items():
-            batch[0].has_rate = bool(runtime.controls.stored.applied(quota, tenant_id).rate)
+    for tenant_id, batch in batches.items():
+        batch[0].has_rate = tenant_id in claim.tenants_with_rate
     return [first for batch in batches.values() for first in held.join(batch)]
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.system import MAX_WAIT_S, Heartbeat, retry_transient
 from outbox_core.engine.limits.refunds import refund
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.stored_queues import stored_forms
+from outbox_core.engine.model.stored_queues import is_parked, stored_forms
 from outbox_core.engine.pauses.scopes import holds_tenant
 from outbox_core.engine.run.jobs import accept_claim, run_effect
 from outbox_core.engine.settle.held import HeldJobs
@@ -106,8 +106,11 @@ def _claim(
             default_queue=runtime.default_queue,
         )
     claim = admission.claim([store.tenant_id], 1)  # Permits are taken only for effects that start at once.
-    if claim is None and (wait_s := admission.limits[0].wait_s):
-        hint_queue(runtime.hints, store.tenant_id, queue, wait_s)
+    while claim is None and admission.has_hidden_calls and not runtime.stopping():
+        claim = admission.claim([store.tenant_id], 1)
+    if claim is None:
+        for wait in admission.waits:
+            hint_queue(runtime.hints, store.tenant_id, wait.queue if is_parked(wait.queue) else queue, wait.seconds)
     return claim
 
 

@@ -14,9 +14,10 @@ from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
+from outbox_core.engine.limits.refunds import note_freed
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.flow import LAUNCH_KEYS
-from outbox_core.engine.model.hints import hint_due, hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
+from outbox_core.engine.model.hints import hint_due, hint_queue, hint_tasks, hint_unblock, unblock
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
 from outbox_core.engine.model.stored_queues import broker_queue, is_separate
@@ -210,7 +211,7 @@ class OutcomeWriter:
         self.settled += 1
         self._runtime.meters.settled(one.job.effect, one.settlement, one.timing)
         if frees_permit(self._runtime, one.job):
-            hint_permit(self._runtime.hints, one.job.effect.tenant_id, one.job.effect.queue)
+            note_freed(self._runtime, one.job.effect)
         if one.settlement.edge.target is State.FAILED:
             ending = "was dead-lettered" if one.job.effect.call is None else "has failed, and is kept for a retry"
             _warn(one.job, f"{ending}: {one.settlement.error}")

@@ -34,7 +34,15 @@ from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS, decode_effect
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.runs_codec import LAUNCHED, split_launch_id
-from outbox_core.engine.store.transitions_codec import DUE, MALFORMED, NOW, edge_filter, edge_update, own_entry
+from outbox_core.engine.store.transitions_codec import (
+    DUE,
+    MALFORMED,
+    NOW,
+    UNPARKED,
+    edge_filter,
+    edge_update,
+    own_entry,
+)
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.mongo.client import LINEARIZABLE, TOLERANT
@@ -99,7 +107,8 @@ class Claiming(EffectCollections):
     ) -> Claim:
         claim_id = reserved.claim_id if reserved else self._entropy.token()
         window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
-        in_queue = one_queue(queue, default_queue)
+        may_be_parked = reserved is not None and reserved.may_be_parked
+        in_queue = one_queue(queue, default_queue, with_parked=may_be_parked)
         candidates = (
             self._unlocked(reserved)
             if reserved
@@ -130,6 +139,8 @@ class Claiming(EffectCollections):
         update = edge_update(states.CLAIM, values)
         if reserved and reserved.is_batch:
             update[0]["$set"]["batch_size"] = own_entry(Counter(row["tenant_id"] for row in candidates), "$tenant_id")
+        if may_be_parked:
+            update[0]["$set"] |= UNPARKED
         known = [row["document"] for row in candidates if row.get("document") and row["_id"] in chosen]
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):

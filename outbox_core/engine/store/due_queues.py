@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id
+from outbox_core.engine.model.stored_queues import is_parked
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, MALFORMED
 from outbox_core.stores.mongo.client import TOLERANT
@@ -60,9 +61,9 @@ class DueQueues:
         return _unique_ids(tenants)
 
     def named(self) -> dict[str, list[str]]:
-        """Return the tenants of each named queue that has a due effect."""
+        """Return the tenants of each named queue that has a due effect. For a parked queue, return only some."""
         found = self._tenants_by_queue(_NAMED, _SAMPLE)
-        backlogged = [queue for queue, sample in found.items() if len(sample) == _SAMPLE_SIZE]
+        backlogged = [queue for queue, sample in found.items() if len(sample) == _SAMPLE_SIZE and not is_parked(queue)]
         if backlogged:
             found |= self._tenants_by_queue({"$in": backlogged}, _EACH_TENANT)
         return {queue: sorted(_unique_ids(found[queue])) for queue in sorted(found)}

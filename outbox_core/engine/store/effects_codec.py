@@ -12,6 +12,7 @@ from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.engine.keys.named import NAMED
 from outbox_core.engine.keys.named_codec import lacks_keys, named_fields
 from outbox_core.engine.keys.unique_codec import key_fields
+from outbox_core.engine.limits.charges import charge_fields, read_charges
 from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
 from outbox_core.engine.model.matches import call_id_of
@@ -130,7 +131,7 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     fields["due_at"] = fields["due_at"] or fields["created_at"]
     fields["trace"] = fields["trace"] or {}
     fields["runs_alone"] = fields["runs_alone"] is True
-    return Effect(**fields)
+    return Effect(**fields, charges=read_charges(document))
 
 
 def decode_as_claimed(effect: StoredEffect) -> Effect:
@@ -262,4 +263,4 @@ def revocation_times(documents: Iterable[Mapping[str, Any]]) -> dict[str, dateti
 def call_fields(task: NewTask) -> dict[str, Any]:
     """Return the stored fields of a task that a retry replaces."""
     fields = {"message": task.message, "queue": task.queue or None, "rank": task.rank, "retries": task.retries}
-    return {**fields, **chunk_fields(task.message)}
+    return {**fields, **chunk_fields(task.message), **charge_fields(task.charges)}

@@ -10,6 +10,8 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import OwnTransactions
     from outbox_core.engine.limits.limiters import LimiterStore
+    from outbox_core.engine.limits.lines import LineStore
+    from outbox_core.engine.limits.survey import Surveys
     from outbox_core.engine.model.leases import LeaseStore
     from outbox_core.engine.model.workers import WorkerStore
     from outbox_core.engine.pauses.scopes import PauseReads, Scope
@@ -75,6 +77,14 @@ class EngineStore(Protocol):
     @property
     def limiters(self) -> LimiterStore:
         """The stored state of concurrency and rate limits."""
+
+    @property
+    def surveys(self) -> Surveys:
+        """The reads of claims under limits."""
+
+    @property
+    def lines(self) -> LineStore:
+        """The lines of the calls that wait for full keys."""
 
     @property
     def workers(self) -> WorkerStore:

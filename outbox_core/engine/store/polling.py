@@ -21,10 +21,12 @@ from bson.regex import Regex
 from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.limits.limiters_codec import LIMITERS, version_stages
+from outbox_core.engine.limits.lines import ANY_TENANT
+from outbox_core.engine.limits.lines_mongo import FIRST_LINES, decode_wake_times
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.polled import DueSchedule, Polled, Waiting
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue, limited_queue, queue_prefixes
+from outbox_core.engine.model.stored_queues import broker_queue, limited_queue, parked_queue, queue_prefixes
 from outbox_core.engine.model.workers import PEER_FOR
 from outbox_core.engine.pauses.pauses_codec import IS_OVER, PAUSES, scopes_of
 from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
@@ -74,7 +76,7 @@ class LimitReads:
     batches: Collection[str] = ()
     """The stored queues of batches, in which the poll reads the calls that are about to come due."""
     controls: bool = False
-    """Whether to read the version of the controls, which are the holds and overrides of limits."""
+    """Whether to read the first lines, and the version of the holds and overrides of whole limits."""
 
 
 _NO_LIMIT_READS = LimitReads()
@@ -136,6 +138,7 @@ class Polling:
             schedules=[_due_schedule(one) for one in found[SCHEDULES] if isinstance(one.get("fire_at"), datetime)],
             searched=[Waiting(queue, tenant_id, now, -math.inf) for queue, tenant_id in searched if is_id(tenant_id)],
             joining_batches=_waiting([{**one, **one["_id"]} for one in found["batches"]]),
+            lines=[_first_line(queue, at, now) for queue, at in decode_wake_times(found["lines"]).items()],
             controls=sum(int(one["version"]) for one in found[LIMITERS]) if limits.controls else None,
         )
 
@@ -214,6 +217,7 @@ def _poll_stages(
         pipeline.append(_union(SCHEDULES, _schedules(app, now + horizon, SAMPLE)))
     if limits.controls:
         pipeline += [_union(LIMITERS, stages) for stages in version_stages(now)]
+        pipeline.append(_union(LIMITERS, FIRST_LINES, source="lines"))
     if limits.searched:
         pipeline.append({"$unionWith": {"pipeline": _tenants_of_each(limits.searched, now)}})
     if limits.batches:
@@ -313,6 +317,10 @@ def _schedules(app: str, until: datetime, limit: int) -> Stages:
         {"$limit": limit},
         {"$project": {"app": 1, "fire_at": 1, "now": NOW}},
     ]
+
+
+def _first_line(queue: str, wake_at: datetime, now: datetime) -> Waiting:
+    return Waiting(parked_queue(queue), ANY_TENANT, wake_at, (wake_at - now).total_seconds())
 
 
 def _due_schedule(found: Mapping[str, Any]) -> DueSchedule:

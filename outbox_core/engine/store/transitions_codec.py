@@ -10,6 +10,8 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS, SHORTEST_RETENTION
+from outbox_core.engine.limits.charges import charge_update
+from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.model.chunks import chunk_ids
 from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS
 from outbox_core.engine.model.effect import RESTORED, TASK
@@ -35,7 +37,7 @@ from outbox_core.engine.model.states import (
     NotBefore,
     State,
 )
-from outbox_core.engine.model.stored_queues import unlimited_queue
+from outbox_core.engine.model.stored_queues import PARKED, unlimited_queue
 from outbox_core.engine.store.effects_codec import call_fields
 from outbox_core.engine.store.sweep_codec import UNDO_CHECKED
 from outbox_core.engine.workflows.paths import OPEN_WAIT
@@ -65,6 +67,10 @@ MALFORMED = {
     ]
 }
 
+_WITHOUT_MARK = {"$replaceOne": {"input": "$queue", "find": PARKED, "replacement": ""}}
+UNPARKED = {"queue": {"$cond": [{"$eq": [{"$type": "$queue"}, "string"]}, _WITHOUT_MARK, "$queue"]}, LINE: "$$REMOVE"}
+"""The fields that take a call out of its line. They do not change a call that is not parked."""
+
 _LENGTH = f"${DEADLINE_MS}"
 RESTARTED_DEADLINE = {DEADLINE_AT: {"$cond": [{"$isNumber": _LENGTH}, {"$add": [NOW, _LENGTH]}, "$$REMOVE"]}}
 """The field that gives a task which is run again the whole time of its deadline, if it has one."""
@@ -87,6 +93,7 @@ def revoke_update(queue: str, *, terminate: bool = False) -> list[dict[str, Any]
     """
     unlimited = {"$literal": unlimited_queue(queue) or None}
     fields = {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED, "state": _PENDING_UNLESS_CLAIMED, "queue": unlimited}
+    fields[LINE] = "$$REMOVE"
     if terminate:
         fields["terminated_claim"] = {"$cond": [_IS_CLAIMED, "$claim_id", "$terminated_claim"]}
     return [{"$set": fields}]
@@ -169,7 +176,7 @@ def edge_update(
     if not_before is not None:
         fields["not_before"] = not_before
     fields |= _flags(edge) | _ordering(edge) | _start_mark(edge) | _interruption(edge, values)
-    fields |= _unused_claim(edge, values)
+    fields |= _unused_claim(edge, values) | _unparking(edge)
     if edge is RENEW:  # A renewal that changes nothing is no write, so it does not abort a step's transaction.
         fields["updated_at"] = {"$cond": [{"$gt": [not_before, "$not_before"]}, NOW, "$updated_at"]}
     if edge is RECLAIM:
@@ -187,6 +194,11 @@ def edge_update(
     if edge.remembered and not (values.wait and values.wait.is_held):  # Held runs would fill the history.
         fields["history"] = _history(edge, values, fields.get("ran"))
     return [{"$set": fields}]
+
+
+def _unparking(edge: Edge) -> dict[str, Any]:
+    """Return the fields that take a pending call out of its line. A claim adds them only if its calls may be parked."""
+    return UNPARKED if State.PENDING in edge.sources and edge.fence is not Fence.MINT else {}
 
 
 def _start_mark(edge: Edge) -> dict[str, Any]:
@@ -281,6 +293,7 @@ def _retry_fields(retry: NewTask) -> dict[str, Any]:
     """Return the fields that replace a task's stored call with its retry."""
     fields: dict[str, Any] = {name: {"$literal": value} for name, value in call_fields(retry).items()}
     fields["queue"] = {"$cond": ["$revoked", "$queue", fields["queue"]]}
+    fields |= charge_update(retry.charges)
     if ids := chunk_ids(retry.message):  # Its steps may need the other chunks.
         fields["chunks"] = with_chunks(ids, {"$cond": ["$steps", "$chunks", []]})
     if retry.deadline:  # It cannot extend the deadline that the task has.

@@ -95,6 +95,18 @@ def _filter(operand: Document, document: Document, variables: Variables) -> Any:
     return [item for item in _array(items) if is_true(evaluate(operand["cond"], document, {**variables, "this": item}))]
 
 
+def _reduce(operand: Document, document: Document, variables: Variables) -> Any:
+    value = evaluate(operand["initialValue"], document, variables)
+    for item in _array(evaluate(operand["input"], document, variables)):
+        value = evaluate(operand["in"], document, {**variables, "this": item, "value": value})
+    return value
+
+
+def _replace_one(operand: Document, document: Document, variables: Variables) -> Any:
+    text, old, new = evaluate([operand["input"], operand["find"], operand["replacement"]], document, variables)
+    return text.replace(old, new, 1)
+
+
 def _convert(operand: Document, document: Document, variables: Variables) -> Any:
     value = evaluate(operand["input"], document, variables)
     if is_null(value):
@@ -128,6 +140,8 @@ _LAZY: dict[str, Callable[[Any, Document, Variables], Any]] = {
     "$literal": lambda operand, *_scope: operand,
     "$map": _map,
     "$or": lambda operands, *scope: any(is_true(evaluate(item, *scope)) for item in operands),
+    "$reduce": _reduce,
+    "$replaceOne": _replace_one,
     "$switch": _switch,
 }
 

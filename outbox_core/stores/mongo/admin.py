@@ -54,9 +54,9 @@ _WORKER = {
     "remove": "board_events lifecycle_outbox run_audit chunks",
     "update": "board_events",
     "insert remove": "drain_journal",
-    "insert update": "trigger_cursors tenant_slots runs ticks limiters lifecycle_consumer_cursors "
+    "insert update": "trigger_cursors tenant_slots runs ticks lifecycle_consumer_cursors "
     "counters activity alarms workers",
-    "insert update remove": "rule_sets rule_versions pauses lifecycle_dead_letters",
+    "insert update remove": "rule_sets rule_versions pauses lifecycle_dead_letters limiters",
 }
 _ERASER = {"remove": " ".join(name for name in COLLECTIONS if name != "schema_versions"), "update": "board_events"}
 ROLES = {

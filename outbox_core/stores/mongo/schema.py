@@ -19,7 +19,12 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.common.system import SystemClock
 from outbox_core.engine.keys.named_codec import LACKS_KEYS, NAMED_POSITION
+from outbox_core.engine.limits.charges import LIMIT_KEYS
 from outbox_core.engine.limits.limiters import LIMITER_TTL
+from outbox_core.engine.limits.limiters_codec import IDLE_AT
+from outbox_core.engine.limits.lines import LINE
+from outbox_core.engine.limits.lines_mongo import IS_PARKED
+from outbox_core.engine.limits.survey_mongo import HAS_KEYS
 from outbox_core.engine.model.causes import CAUSE, PUBLISHER, SOURCE
 from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import BOARD, LAUNCH, PROJECTION, TASK
@@ -671,6 +676,32 @@ _DEADLINES = (
     ),
 )
 
+_KEYS = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # The first calls of a line. Calls without a limit are in neither of these indexes.
+            _index("parked", "queue", LINE, "rank", "not_before", partialFilterExpression=IS_PARKED),
+            # The calls of other keys behind the backlog of a full one.
+            _index("keyed", "queue", LIMIT_KEYS, "rank", "not_before", partialFilterExpression=HAS_KEYS),
+        ),
+    ),
+    Collection(
+        name="limiters",
+        indexes=(
+            # The lines that are due, and those that were written under other limits.
+            _index("lines_due", "of_queue", "wake_at", partialFilterExpression={"of_queue": {"$exists": True}}),
+            _index("lines_by_rules", "of_queue", "rules", partialFilterExpression={"of_queue": {"$exists": True}}),
+            # Polls read the holds and overrides of whole limits, and operators those of one limit's keys.
+            _index("holds_by_limit", "limit", "held_until", partialFilterExpression={"held_until": {"$exists": True}}),
+            _index("overrides_by_limit", "limit", "_id", partialFilterExpression={"override.at": {"$exists": True}}),
+            # The sweep deletes idle limiters.
+            _index("idle", IDLE_AT, sparse=True),
+        ),
+        of_tenant=False,
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -712,6 +743,8 @@ STEPS = (
     SchemaStep(number=28, name="history", collections=_HISTORY, needed=False),
     # Until this is applied, workers search the unfinished effects for deadlines, and start no undo that was missed.
     SchemaStep(number=29, name="deadlines", collections=_DEADLINES, needed=False),
+    # Until this is applied, the calls of other keys wait until a full key's backlog is parked, and lines are slower.
+    SchemaStep(number=30, name="keys", collections=_KEYS, needed=False),
 )
 
 

@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.limits.lines_mongo import MongoLines
+from outbox_core.engine.limits.survey_mongo import MongoSurveys
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.engine.store.workers import MongoWorkers
 from outbox_core.errors import InvariantError
@@ -71,6 +73,8 @@ class MongoStore:
         self.workers = MongoWorkers(database, clock)
         self.parameters = KnownParameters(self.workers, clock)
         self.limiters = MongoLimiters(database)
+        self.surveys = MongoSurveys(database)
+        self.lines = MongoLines(database)
         self._handle = lru_cache(maxsize=_CACHED_HANDLES)(self._new_handle)
         self._writer = lru_cache(maxsize=_CACHED_HANDLES)(self._new_writer)
 

@@ -27,7 +27,7 @@ from outbox_core.engine.model.outcomes import (
     Paused,
     Rerouted,
 )
-from outbox_core.engine.model.stored_queues import is_left_queue, is_separate, limited_queue, unlimited_queue
+from outbox_core.engine.model.stored_queues import is_left_queue, is_separate, unlimited_queue
 from outbox_core.engine.run.runnable import drop_reason, is_paused
 from outbox_core.engine.run.running import acting_for, assigned, contended, running
 from outbox_core.engine.workflows.paths import PathChange
@@ -87,10 +87,10 @@ def _check_place(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted |
             return Rerouted(Placement(unlimited_queue(effect.queue), effect.rank))
         job.gives_keys = True
         return None
-    if runtime.quota(effect.name) and not has_permit and not drop_reason(effect, job.now()):
+    if runtime.quotas(effect.name) and not has_permit and not drop_reason(effect, job.now()):
         # The sender did not know the limit, or another worker has left the call. An expired call needs no permit.
         queue = runtime.named_queue(unlimited_queue(effect.queue))
-        return Rerouted(Placement(limited_queue(queue, effect.name), effect.rank))
+        return Rerouted(Placement(handler.flow.separate_queue(queue, effect.name), effect.rank))
     return None
 
 

@@ -73,7 +73,7 @@ class Intake:
         runtime = service.outbox.runtime
         bot_id = task_bot_id(task.name)
         handler = runtime.tasks.get(bot_id)
-        return bool((handler and handler.has_keys) or runtime.quota(bot_id))
+        return bool((handler and handler.has_keys) or runtime.quotas(bot_id))
 
     def _read(self, task: Any, message: Any, body: Any) -> Received | None:
         delivery = message.delivery_info or {}

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.admin.pausing import release_paused, resumable_subscriptions, sweep_lifted
 from outbox_core.common.limits import MAX_SHARED_TENANTS, TICK_SHARE
 from outbox_core.engine.limits.admission import is_closed
+from outbox_core.engine.limits.upkeep import sweep_limits
 from outbox_core.engine.model.hints import hint_queue, hint_unblock
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.errors import AccessDeniedError
@@ -60,9 +61,11 @@ def dispatch_slices(store: Store, runtime: Runtime) -> int:
     if not store.maintenance.tick_due("sweep", runtime.limits.sweep_tick * TICK_SHARE):
         return 0
     unblock_tenants(store, runtime)
-    dispatched = _dispatch_due(store, runtime)
+    queues = store.maintenance.due_queues(with_default=True)
+    dispatched = _dispatch_due(store, runtime, queues)
     sweep_lifted(store, runtime)
     fire_schedules(store, runtime)
+    sweep_limits(store, runtime, queues)
     return dispatched
 
 
@@ -77,8 +80,7 @@ def unblock_tenants(store: Store, runtime: Runtime) -> None:
         hint_unblock(runtime.hints, tenant_id)
 
 
-def _dispatch_due(store: Store, runtime: Runtime) -> int:
-    queues = store.maintenance.due_queues(with_default=True)
+def _dispatch_due(store: Store, runtime: Runtime, queues: Mapping[str, Sequence[str]]) -> int:
     announced = queues if hasattr(runtime.hints, "tasks") else _as_default_queue(runtime, queues)
     accepted = [hint_queue(runtime.hints, tenant_id, queue) for queue, due in announced.items() for tenant_id in due]
     if _other_queues(runtime, queues):

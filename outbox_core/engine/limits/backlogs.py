@@ -1,0 +1,40 @@
+"""Keep what a process remembers between its claims under limits. Losing any of it only delays work."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass, field
+
+_MAX_FREED = 64
+
+
+@dataclass(slots=True)
+class Backlog:
+    """A process's notes about one stored queue. Times are on the monotonic clock."""
+
+    last_tenant: str = ""
+    """The tenant that was served last, if no whole limit stores that."""
+    freed_keys: deque[str] = field(default_factory=lambda: deque(maxlen=_MAX_FREED))
+    """The limiters whose permits this process has freed. The next claim reads their lines."""
+    searched_to: str | None = None
+    """The digest at which the search for other keys continues, or None if no search is in progress."""
+    search_ends: int = 0
+    """How often that search has reached the last key without finding a call that can start."""
+    started_at: float = -math.inf
+    """When a claim last got an effect."""
+    bulk_at: float = -math.inf
+    """When calls may be parked in bulk again."""
+    checked_to: str = ""
+    """The line at which the sweep continues to check that parked calls have lines."""
+
+    def take_freed_keys(self) -> list[str]:
+        """Remove and return `freed_keys`. Another thread may add some meanwhile."""
+        return [self.freed_keys.popleft() for _ in range(len(self.freed_keys))]
+
+
+class Backlogs(dict[str, Backlog]):
+    """The notes about each stored queue that is not parked, by its full name."""
+
+    def __missing__(self, queue: str) -> Backlog:
+        return self.setdefault(queue, Backlog())

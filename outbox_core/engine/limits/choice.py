@@ -1,0 +1,156 @@
+"""Decide, without I/O, which waiting calls all their limiters allow to start."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from itertools import zip_longest
+from typing import TYPE_CHECKING, NamedTuple
+
+from outbox_core.engine.limits.limiters import RESERVED_FOR, Limiter, Offer, Permit, Ticket
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from outbox_core.engine.limits.lines import Row
+    from outbox_core.engine.limits.turns import QueueLimit
+
+TICKET_WAIT_S = 0.1
+"""How long a call waits after an older ticket has refused it, because that ticket's holder should start at once."""
+
+_LAST = datetime.max.replace(tzinfo=UTC)
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class Candidate:
+    """A waiting call or batch, with its limiters."""
+
+    row: Row
+    """The effect that needs the permits. That of a batch is the one that MongoDB claims last."""
+    rows: Sequence[Row]
+    """The effects that are claimed under these permits."""
+    limits: Sequence[QueueLimit]
+    costs: Mapping[str, float]
+    """Its cost, by the key of each limiter."""
+    line: str = ""
+    """The key of the limiter in whose line it is parked, or ""."""
+    behind: QueueLimit | None = None
+    """A limiter whose line has earlier calls that this claim has not read."""
+
+    @property
+    def effect_id(self) -> str:
+        """The id in its permits."""
+        return str(self.row["_id"])
+
+    @property
+    def tenant_id(self) -> str:
+        """Its tenant."""
+        return str(self.row["tenant_id"])
+
+    def offer(self, limit: QueueLimit, claim_id: str, now: datetime) -> Offer:
+        """Return its offer to one of its limiters."""
+        return Offer(Permit(self.effect_id, claim_id, now + RESERVED_FOR), self.costs[limit.key])
+
+    def holder(self, limit: QueueLimit) -> str:
+        """Return who would hold its ticket in a limiter. In a whole limit, any call of the queue may use the ticket."""
+        return self.effect_id if limit.quota.is_divided else limit.queue
+
+    def ticket(self, limit: QueueLimit) -> Ticket | None:
+        """Return its ticket in a limiter, if it has one."""
+        holder = self.holder(limit)
+        return next((ticket for ticket in limit.limiter.tickets if ticket.holder == holder), None)
+
+    def waits_since(self, limit: QueueLimit) -> datetime:
+        """Return its place among the tickets of a limiter. It is the same in all whole, or all other, limiters."""
+        if limit.quota.is_divided:
+            due_at: datetime = self.row["not_before"]
+            return due_at
+        tickets = (self.ticket(one) for one in self.limits if not one.quota.is_divided)
+        return min((ticket.since for ticket in tickets if ticket), default=_LAST)
+
+    def is_allowed_by(self, limit: QueueLimit, earlier: Sequence[Offer] = ()) -> bool:
+        """Return whether one of its limiters allows it to start, after the `earlier` calls of the same claim."""
+        limiter = self._view(limit)
+        older = self._older_tickets(limit)
+        if older and limit.quota.rate:
+            return False
+        unreserved_slots = limiter.free_slots(limit.quota) + len(limiter.ahead) - older
+        return unreserved_slots > len(earlier) and limiter.allows(limit.quota, earlier)
+
+    def refusing(self) -> list[QueueLimit]:
+        """Return the limiters that do not allow it to start."""
+        return [limit for limit in self.limits if not self.is_allowed_by(limit)]
+
+    @property
+    def can_start(self) -> bool:
+        """Whether nothing keeps it from starting."""
+        return self.behind is None and not self.refusing()
+
+    def blocker(self) -> QueueLimit | None:
+        """Return the limiter that it waits for: the tenant's or key's that opens last, or else a whole limit's."""
+
+        def importance(limit: QueueLimit) -> tuple[bool, float, bool]:
+            return limit.quota.is_divided, self.wait_in(limit), limit.key == self.line
+
+        return max(self.refusing(), key=importance, default=None)
+
+    def wait_in(self, limit: QueueLimit) -> float:
+        """Return the seconds until a limiter's hold, rate and tickets allow it to start."""
+        is_reserved = limit.quota.rate and self._older_tickets(limit)
+        return max(self._view(limit).wait_s, TICKET_WAIT_S if is_reserved else 0.0)
+
+    @property
+    def wait_s(self) -> float:
+        """The seconds until all holds, rates and tickets allow it to start."""
+        return max(map(self.wait_in, self.limits))
+
+    def _view(self, limit: QueueLimit) -> Limiter:
+        """A ticket comes before the turns of other queues."""
+        return replace(limit.limiter, ahead=()) if self.ticket(limit) else limit.limiter
+
+    def _older_tickets(self, limit: QueueLimit) -> int:
+        limiter = limit.limiter
+        if not limiter.tickets:
+            return 0
+        own = (self.waits_since(limit), self.holder(limit))
+        others = [one for one in limiter.tickets if one.holder != self.holder(limit) and one.start <= limiter.now]
+        return sum((ticket.since, ticket.holder) < own for ticket in others)
+
+
+class Choice(NamedTuple):
+    """The calls for which a claim requests permits."""
+
+    chosen: Sequence[Candidate]
+    spares: Sequence[Candidate]
+    """The calls that get the permits if other claims have taken some of the chosen. Concurrent claims choose alike."""
+
+
+def alternating(by_tenant: Iterable[Sequence[Candidate]]) -> list[Candidate]:
+    """Return each tenant's first call, then each one's second, and so on."""
+    return [call for calls in zip_longest(*by_tenant) for call in calls if call]
+
+
+def choose(calls: Sequence[Candidate], wanted: int) -> Choice:
+    """Choose up to `wanted` calls in order. Any spare may replace a chosen call that has the same first limiter."""
+    calls = [call for call in calls if call.can_start]
+    if alone := next((call for call in calls if call.row.get("runs_alone")), None):  # It is claimed by itself.
+        calls = [call for call in calls if call.limits[0] is alone.limits[0]]
+        wanted = 1
+    taken: dict[str, list[Offer]] = defaultdict(list)
+    chosen: list[Candidate] = []
+    for call in calls:
+        if len(chosen) < wanted and _take(call, call.limits, taken):
+            chosen.append(call)
+    asked = {call.limits[0].key for call in chosen}
+    others = [call for call in calls if call not in chosen and call.limits[0].key in asked]
+    return Choice(chosen, [call for call in others if _take(call, call.limits[1:], taken)])
+
+
+def _take(call: Candidate, limits: Sequence[QueueLimit], taken: dict[str, list[Offer]]) -> bool:
+    """Plan a permit in each of these limiters if all of them allow it, and return whether they do."""
+    if not all(call.is_allowed_by(limit, taken[limit.key]) for limit in limits):
+        return False
+    for limit in limits:
+        taken[limit.key].append(call.offer(limit, "", limit.limiter.now))
+    return True

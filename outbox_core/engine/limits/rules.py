@@ -1,0 +1,71 @@
+"""Find the limits that apply to the effects of a stored queue, and the limiters that one effect needs."""
+
+from __future__ import annotations
+
+import hashlib
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from outbox_core.engine.limits.limiters import TENANT_LIMIT
+from outbox_core.engine.limits.quotas import Quota
+from outbox_core.engine.limits.turns import Owner
+from outbox_core.engine.model.stored_queues import is_parked, limiter_key, task_of, unparked_queue
+from outbox_core.engine.runtime import unlimited_quota
+
+if TYPE_CHECKING:
+    from outbox_core.engine.limits.charges import Charges
+    from outbox_core.engine.runtime import EngineRuntime
+
+_MAX_TENANT_SLOTS = 1_000
+
+
+@lru_cache(maxsize=8)
+def _slots(count: int) -> Quota:
+    return Quota(TENANT_LIMIT, concurrency=min(count, _MAX_TENANT_SLOTS), per_tenant=True)
+
+
+class Rules:
+    """The limits of a stored queue in this process's code and settings, without operators' overrides."""
+
+    def __init__(self, runtime: EngineRuntime, queue: str) -> None:
+        self._controls = runtime.controls
+        self.queue = runtime.named_queue(unparked_queue(queue))
+        """The full name of the stored queue, in its form that is not parked."""
+        self.flow = runtime.flow(task_of(queue))
+        name = limiter_key(queue)
+        quotas = runtime.quotas(name) or ((unlimited_quota(name),) if is_parked(queue) else ())
+        self.own = sorted(quotas, key=lambda quota: (quota.per_key, quota.per_tenant, quota.key))
+        """The limits of the task or bot, beginning with the whole ones, which claims compete for most."""
+        slots = runtime.limits.tenant_slots
+        self.quotas = [*self.own, _slots(slots)] if slots else self.own
+        """Those, and the setting TENANT_SLOTS."""
+
+    @property
+    def spans_tenants(self) -> bool:
+        """Whether the calls of different tenants can need the same limiter."""
+        return any(not quota.per_tenant for quota in self.own)
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether a limit is per key."""
+        return any(quota.per_key for quota in self.own)
+
+    @property
+    def may_park(self) -> bool:
+        """Whether calls may have to wait in the line of a tenant or key."""
+        return not self.flow.batch and any(quota.is_divided for quota in self.own)
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether one limit without keys or costs decides, so that a wait cannot end earlier than computed."""
+        return len(self.own) <= 1 and not self.flow.has_charges
+
+    def owners(self, tenant_id: str, charges: Charges) -> list[Owner]:
+        """Return the limiters from which an effect needs permits."""
+        return [Owner(quota, tenant_id, quota.digest_in(charges)) for quota in self.quotas]
+
+    def digest(self) -> str:
+        """Return a text that changes when the code or an override of a whole limit may end the wait of a line."""
+        applied = [self._controls.stored.applied(quota) for quota in self.own if quota.is_divided]
+        values = [(one.key, one.rate, one.burst, one.concurrency, one.per_tenant, one.per_key) for one in applied]
+        return hashlib.sha256(repr(values).encode()).hexdigest()[:12]

@@ -1,0 +1,92 @@
+"""Define the reads with which a claim under limits finds its calls, their limiters and their lines."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.engine.limits.controls import Controls
+    from outbox_core.engine.limits.limiters import Limiter
+    from outbox_core.engine.limits.lines import Line, Row
+
+MAX_DUE_LINES = 16
+"""The most due lines that one survey reads."""
+
+
+class Source(NamedTuple):
+    """A stored queue that is not parked, with the default queue of the process that reads it."""
+
+    queue: str
+    default_queue: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SurveyRequest:
+    """What a claim reads first."""
+
+    keys: Collection[str]
+    """The keys of the limiters."""
+    tenant_ids: Collection[str] | None
+    """The tenants whose due effects are sampled, or None for all."""
+    line_keys: Collection[str] = ()
+    """The limiters whose lines are read, due or not."""
+    rules: str = ""
+    """If it is given, the first lines that are due, or have other rules, are read too."""
+    per_line: int = 2
+    """How many calls of each line are read."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Survey:
+    """The state of some limiters at server time `now`."""
+
+    now: datetime
+    limiters: Mapping[str, Limiter]
+    """The limiters, by key."""
+    controls: Controls
+    """The overrides and holds that apply to these limiters."""
+    permitted: Mapping[str, Row]
+    """The effects that have permits of these limiters, by id."""
+    lines: Mapping[str, Line] = field(default_factory=dict)
+    """The queue's lines, by the keys of their limiters."""
+    due: Sequence[Row] = ()
+    """Some of the queue's due effects that are not parked, in claim order."""
+    is_complete: bool = False
+    """Whether `due` has all those effects, so that no further read is needed."""
+
+
+class Surveys(Protocol):
+    """The reads of a claim under limits. Each is usually one command, and may raise TransientError.
+
+    Waiting effects are returned with the fields that a choice needs, and include writes that are not on a majority yet.
+    """
+
+    def survey(self, source: Source, request: SurveyRequest) -> Survey:
+        """Read a sample of due effects, some limiters, and some lines with their first calls."""
+
+    def limiters(self, source: Source, keys: Collection[str]) -> Survey:
+        """Read some limiters, and their lines without any calls."""
+
+    def due_tenants(self, source: Source, now: datetime) -> Sequence[str]:
+        """Return the tenants that have due pending effects."""
+
+    def with_live_work(self, source: Source, tenant_ids: Collection[str]) -> frozenset[str]:
+        """Return those of the tenants that have a due effect that is not part of a backfill."""
+
+    def waiting(
+        self, source: Source, tenant_ids: Sequence[str], limit: int, now: datetime, skipped_ids: Collection[str] = ()
+    ) -> Sequence[Row]:
+        """Return up to `limit` due pending effects of each tenant in claim order, except the locked and skipped."""
+
+    def of_tenants(self, source: Source, tenant_ids: Collection[str], limit: int, now: datetime) -> Sequence[Row]:
+        """Return up to `limit` due pending effects of these tenants together, to park them."""
+
+    def of_keys(self, source: Source, keys: Collection[str], limit: int, now: datetime) -> Sequence[Row]:
+        """Return up to `limit` due pending calls that have any of these entries in LIMIT_KEYS, to park them."""
+
+    def of_later_keys(self, source: Source, limit_key: str, after: str, limit: int, now: datetime) -> Sequence[Row]:
+        """Return up to `limit` due pending calls in the order of their digests under a limit, after one digest."""
