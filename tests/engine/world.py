@@ -2,7 +2,7 @@
 
 from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.limits.admission import Admission
-from outbox_core.engine.limits.limiters import Permit, PermitRequest
+from outbox_core.engine.limits.limiters import Offer, Permit, PermitRequest
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.model.hints import unblock
@@ -75,7 +75,7 @@ class World:
 
 def use_limiter(store, key, claim_id="claim"):
     """Ask for five starts at one an hour, and return how many were granted."""
-    offers = [Permit(f"acme|{claim_id}|{number}", claim_id, store.maintenance.now()) for number in range(5)]
+    offers = [Offer(Permit(f"acme|{claim_id}|{number}", claim_id, store.maintenance.now())) for number in range(5)]
     request = PermitRequest(
         quota=Quota("work", rate_limit="1/h"), tenant_id="acme", queue=LIMITED, count=5, offers=offers
     )

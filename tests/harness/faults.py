@@ -14,6 +14,8 @@ from outbox_core.admin.pause_store import PauseStore
 from outbox_core.boards.model import BoardStore, CardStore
 from outbox_core.common.transactions import Transactions
 from outbox_core.engine.limits.limiters import LimiterStore
+from outbox_core.engine.limits.lines import LineStore
+from outbox_core.engine.limits.survey import Surveys
 from outbox_core.engine.store.protocols import EffectWriter
 from outbox_core.errors import TransientError
 from outbox_core.events.data import EventData
@@ -157,6 +159,14 @@ class FaultyStore:
     @property
     def limiters(self):
         return self._proxy("limiters", LimiterStore, self._store.limiters)
+
+    @property
+    def surveys(self):
+        return self._proxy("surveys", Surveys, self._store.surveys)
+
+    @property
+    def lines(self):
+        return self._proxy("lines", LineStore, self._store.lines)
 
     @property
     def schedules(self):

@@ -146,7 +146,7 @@ def test_a_limit_that_is_set_during_a_standby_applies_within_two_seconds(is_froz
         simulation.broker.is_frozen = is_frozen
         simulation.outbox.set_limit(f"task:{name}", concurrency=1, **OPERATOR)
         simulation.scheduler.run_for(2)
-        assert bool(simulation.workers[-1].service.outbox.runtime.quota(name)) is not is_frozen
+        assert bool(simulation.workers[-1].service.outbox.runtime.quotas(name)) is not is_frozen
         simulation.broker.is_frozen = False
         send_slow(simulation, 8)
         simulation.scheduler.run_for(2)

@@ -8,7 +8,7 @@ import pytest
 
 from outbox_core import DurableTask, Match, install
 from outbox_core.engine.limits.controls import Controls, KnownControls
-from outbox_core.engine.limits.limiters import RESERVED_FOR, Permit, PermitRequest
+from outbox_core.engine.limits.limiters import RESERVED_FOR, Offer, Permit, PermitRequest
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.server_clock import Timed
 from outbox_core.errors import TransientError
@@ -168,7 +168,7 @@ def test_nothing_changes_while_the_clock_is_right(app, note, caplog):
 def grant(store, quota, name, count=10):
     now = store.maintenance.now()
     offers = [Permit(f"{name}-{number}", name, now + RESERVED_FOR) for number in range(count)]
-    request = PermitRequest(quota=quota, tenant_id="acme", queue="q", count=count, offers=offers)
+    request = PermitRequest(quota=quota, tenant_id="acme", queue="q", count=count, offers=list(map(Offer, offers)))
     limiter = store.limiters.grant({quota.key: request})[quota.key]
     return sum(permit.claim_id == name for permit in limiter.permits)
 

@@ -313,10 +313,10 @@ def _decode_replaced(stored: object, values: Mapping[str, Any]) -> dict[str, Any
 
 def decode_quota(stored: Mapping[str, Any]) -> Quota | None:
     """Return the limit with these values, if they are valid."""
-    values = {name: stored.get(name) for name in OVERRIDABLE}
-    divisions: dict[str, Any] = {name: stored.get(name) is True for name in ("per_tenant", "per_key")}
+    values: dict[str, Any] = {name: stored.get(name) for name in OVERRIDABLE}
+    values |= {name: stored.get(name) is True for name in ("per_tenant", "per_key")}
     try:
-        return Quota(stored_text(stored, "key"), **values, **divisions)
+        return Quota(stored_text(stored, "key"), **values)
     except InvalidInputError:
         return None
 

@@ -60,19 +60,13 @@ def test_a_permit_counts_until_its_claim_can_no_longer_be_written(world):
 def test_a_late_claim_is_not_written(world):
     world.define(concurrency=1)
     world.append("a")
-    survey = world.store.limiters.survey
+    survey = world.store.surveys.survey
     world.harness.advance(HOUR)
 
     def late(*args):
-        found = survey(*args)
-        return replace(
-            found,
-            limiters={
-                key: replace(one, now=world.harness.now() - timedelta(seconds=6)) for key, one in found.limiters.items()
-            },
-        )
+        return replace(survey(*args), now=world.harness.now() - timedelta(seconds=6))
 
-    world.store.limiters.survey = late
+    world.store.surveys.survey = late
     assert world.claim().effects == ()
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.limiters import Unused
 from outbox_core.engine.limits.refunds import refund
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.jobs import accept_claim
@@ -94,14 +95,14 @@ def test_a_permit_that_the_tenants_slots_refuse_uses_no_rate(hourly):
 
 def test_a_refund_whose_response_was_lost_is_not_repeated(hourly):
     hourly.append("a b")
-    store = FaultyStore(hourly.store, Fault("limiters.refund", When.AFTER, TransientError))
+    store = FaultyStore(hourly.store, Fault("limiters.give_back", When.AFTER, TransientError))
     held, jobs = held_jobs(hourly, store)
     held.give_up(jobs)
     held.release()
     assert len(hourly.work()) == 1
     held.release()
     held.write_outcomes()
-    assert (hourly.work(), store.calls.count("limiters.refund")) == ([], 1)
+    assert (hourly.work(), store.calls.count("limiters.give_back")) == ([], 1)
 
 
 def test_a_late_refund_does_not_return_what_a_later_permit_has_used(harness):
@@ -110,7 +111,7 @@ def test_a_late_refund_does_not_return_what_a_later_permit_has_used(harness):
     harness.advance(HOUR)
     assert use_limiter(harness.store, "work", "used") == 1
     stored_now = harness.store.limiters.read("work").granted_at
-    harness.store.limiters.refund("work", 1, min(granted_at, stored_now - HOUR))
+    harness.store.limiters.give_back([Unused("work", "claim", (), 1, min(granted_at, stored_now - HOUR))])
     assert use_limiter(harness.store, "work", "too-soon") == 0
 
 
@@ -120,4 +121,4 @@ def test_a_claim_reads_no_pauses_if_it_is_given_the_paused_tenants(hourly):
     store = FaultyStore(hourly.store)
     claim = Admission(store, hourly.runtime, LIMITED).claim(["acme"], 1, paused=["acme"])
     assert [effect.event_id for effect in claim.effects] == ["x"]
-    assert store.calls == ["limiters.survey", "limiters.grant", "effects.claim_due"]
+    assert store.calls == ["surveys.survey", "limiters.grant", "effects.claim_due"]
