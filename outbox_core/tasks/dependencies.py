@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.common.user_code import is_async
-from outbox_core.engine.limits.quotas import Limit
 from outbox_core.engine.model.batches import Batch
 from outbox_core.tasks.registry import Dependencies
 from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.sending.limits import limit_option
 from outbox_core.tasks.sending.selection import durable_names, unused_patterns
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _OPTIONS = ("transactional", "concurrency", "ordering_key", "unique_key", "debounce")
-_ATTRIBUTES = frozenset({"step", "tenant", "lifespan", "is_cancelled", "hold_limit"})
+_ATTRIBUTES = frozenset({"step", "tenant", "lifespan", "is_cancelled", "hold_limit", "report_cost"})
 _NAMES = frozenset({"RetryLater", "scheduled_for", "outbox"})
 
 
@@ -38,7 +38,10 @@ def dependencies(app: Any) -> Dependencies:
 
 def _features(task: Any) -> Iterator[str]:
     yield from (name for name in _OPTIONS if getattr(task, name, None))
-    yield from (name for name in ("batch", "limit") if isinstance(getattr(task, name, None), Batch | Limit))
+    if isinstance(getattr(task, "batch", None), Batch):
+        yield "batch"
+    if limit_option(task):
+        yield "limit"
     if getattr(task, "outbox_declared", None):
         yield "on"
     function = inspect.unwrap(task.run)

@@ -19,7 +19,7 @@ from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in, task_bot_id
 from outbox_core.common.user_code import is_async, positional_parameters, signature_of
 from outbox_core.engine.limits.holds import HoldTime, hold_limit, no_limit
-from outbox_core.engine.limits.quotas import Limit, is_no_rate
+from outbox_core.engine.limits.quotas import Limit, LimitUse, is_no_rate
 from outbox_core.engine.model.batches import Batch
 from outbox_core.engine.model.deadlines import deadline_of
 from outbox_core.engine.model.flow import NO_FLOW, Flow
@@ -45,8 +45,10 @@ from outbox_core.tasks.internals import (
     raise_strict_error,
     thread_request,
 )
+from outbox_core.tasks.limited import report_cost
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.definition import check_definition
+from outbox_core.tasks.sending.limits import limit_option
 from outbox_core.tasks.sending.notices import send_run_event
 from outbox_core.tasks.sending.producer import bounded_producer
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
@@ -159,7 +161,7 @@ class DurableTask(Task):
     @classmethod
     def outbox_read_options(cls, app: Any) -> None:
         """Set the attributes that are derived from the task's options. Raises ConfigurationError."""
-        limit = _option_of(cls, "limit", Limit)
+        limit = limit_option(cls)
         has_rate = not is_no_rate(cls.rate_limit) and not app.conf.worker_disable_rate_limits
         if limit and cls.rate_limit in _default_rates(app):
             has_rate = False
@@ -320,6 +322,18 @@ class DurableTask(Task):
     async def ahold_limit(self, until: HoldTime) -> None:
         """Like `hold_limit`, without blocking the event loop."""
         await asyncio.to_thread(self.hold_limit, until)
+
+    def report_cost(self, limit: Limit | LimitUse | str, cost: float) -> None:
+        """Replace the estimated cost of this run, or the cost that it last reported, under one of the task's limits.
+
+        The difference is booked at once, even if the run then fails. Raises InvalidInputError if the cost is invalid,
+        and ConfigurationError unless the task has the limit and the limit has a rate.
+        """
+        report_cost(self, limit, cost)
+
+    async def areport_cost(self, limit: Limit | LimitUse | str, cost: float) -> None:
+        """Like `report_cost`, without blocking the event loop."""
+        await asyncio.to_thread(report_cost, self, limit, cost)
 
     def start_strategy(self, app: Any, consumer: Any, **options: Any) -> Any:
         """Return the worker's handler of this task's broker messages, which must not bypass its limits."""

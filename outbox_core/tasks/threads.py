@@ -32,12 +32,17 @@ def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
 
 def value_in_run(task: Any, variable: ContextVar[_T], name: str) -> _T:
     """Return a variable's value for the caller's run. Raises ConfigurationError if that run cannot be determined."""
+    return read_in_run(task, variable.get, name)
+
+
+def read_in_run(task: Any, read: Callable[[], _T], name: str) -> _T:
+    """Like `value_in_run`, for a function that reads variables and returns a hashable value."""
     if current_check.get() is not None or current_task:
-        return variable.get()
-    values = {context[variable] for owner, context in list(_runs.values()) if owner is task}
+        return read()
+    values = {context.copy().run(read) for owner, context in list(_runs.values()) if owner is task}
     if len(values) > 1:
         raise ConfigurationError(
             f"task {task.name}: `self.{name}` cannot tell which run has started this thread; "
             "start the thread's function with `contextvars.copy_context().run`"
         )
-    return values.pop() if values else variable.get()
+    return values.pop() if values else read()

@@ -93,6 +93,8 @@ class Job:
     """Whether its call is revoked only because its subscription is disabled or removed."""
     has_rate: bool = False
     """Whether its batch has a rate limit. The batch's permit then allows only one call of the function."""
+    reported_costs: dict[str, float] = field(default_factory=dict)
+    """The last cost that the run has reported under each limit. A batch has them in its first job."""
     keep: timedelta | None = None
     """How long the finished task is kept, if that is less than DONE_TTL."""
     retries: RetryPolicy | None = None

@@ -24,6 +24,7 @@ from outbox_core.tasks.current import current_canvas
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.headers import INTERNAL_FIELDS, NEW_KEYWORDS, RESERVED_HEADERS, RESULTS_OF
 from outbox_core.tasks.ids import new_task_id
+from outbox_core.tasks.sending.limits import charges_of
 from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError, default_queue_of, expected_route, routed
@@ -97,7 +98,7 @@ def build_call(
         raise
     except InvalidInputError as error:
         kind = SeveralQueuesError if isinstance(error, SeveralQueuesError) else InvalidInputError
-        raise kind(f"task {task.name}: {error}") from None
+        raise kind(f"task {task.name}: {error}") from error.__cause__
 
 
 def _build(
@@ -125,6 +126,7 @@ def _build(
     if key and key.name in within_keys:
         key = None
     _refuse_held_key(key, options)
+    charges = charges_of(task.outbox_flow, args, kwargs)
     if new_keywords:
         kwargs = {**kwargs, **new_keywords}
     merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
@@ -178,6 +180,7 @@ def _build(
             place=place_of_call(task.app, task.name, options),
             trace={**trace, **trace_of_call()},
             chunks=chunks,
+            charges=charges,
         )
 
 

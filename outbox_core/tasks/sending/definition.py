@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.common.user_code import signature_of
-from outbox_core.engine.limits.quotas import Limit
 from outbox_core.engine.model.batches import Batch
-from outbox_core.errors import ConfigurationError
-from outbox_core.tasks.sending.misspelt import ignored_options, objects_in, options_needing_durability, unknown_options
+from outbox_core.tasks.sending.limits import objects_in
+from outbox_core.tasks.sending.misspelt import ignored_options, options_needing_durability, unknown_options
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -22,15 +21,9 @@ if TYPE_CHECKING:
 
 
 def check_definition(cls: Any, checks: Checks, *, is_durable: bool) -> None:
-    """Check a task's class. Raises ConfigurationError, and with `strict` StrictModeError."""
+    """Check a task's class. With `strict`, raises StrictModeError."""
     if str(cls.name).startswith(LIBRARY_PREFIXES):
         return
-    limit = getattr(cls, "limit", None)
-    if is_durable and not isinstance(limit, Limit) and objects_in(limit, Limit):
-        raise ConfigurationError(
-            f"task {cls.name}: limit takes one Limit, not several; "
-            "to obey two, let a task with one of them call a task with the other"
-        )
     for check, problem in _problems(cls, is_durable=is_durable):
         checks.fail_definition(check, cls.name, f"task {cls.name}: {problem}", cls.run)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from difflib import get_close_matches
-from functools import lru_cache
+from functools import lru_cache, partial
 from inspect import getattr_static
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
@@ -12,14 +12,15 @@ from celery import Task
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
-from outbox_core.engine.limits.quotas import Limit, is_limit_name
+from outbox_core.engine.limits.quotas import is_limit_name
 from outbox_core.engine.model.batches import Batch
 from outbox_core.tasks.internals import is_decorator_option
 from outbox_core.tasks.sending.foreign import advice_for_call, foreign_task_options, is_own_name
+from outbox_core.tasks.sending.limits import limit_option, limits_in, objects_in
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator
+    from collections.abc import Callable, Container, Iterable, Iterator
 
 _TASK_OPTIONS = (
     "transactional",
@@ -37,7 +38,7 @@ _NEW_CALL_OPTIONS = ("deadline",)
 _CALL_OPTIONS = ("tenant", "session", "ordering_key", "durable", *UNIQUE_OPTIONS)
 _ONLY_FOR_CALLS = ("tenant", "session", "countdown", "eta")
 _LIMIT_KEYS = ("concurrency_key", "rate_limit_key", "limit_key")
-_LIMIT_KEY_HINT = "a limit can be divided only by tenant, with per_tenant=True"
+_LIMIT_KEY_HINT = "pass limit=Limit(..., per_key=True).using(key=...) to the task's decorator"
 _OTHER_NAMES = {
     "max_attempts": "max_retries",
     "max_retry": "max_retries",
@@ -57,7 +58,7 @@ _CELERY_CALL_OPTIONS = ("queue", "task_id", "eta", "countdown", "expires", "prio
 _ONLY_FOR_TASKS = frozenset({"limit", "batch", "rate_limit", "max_retries", *_RETRY_OPTIONS})
 _CELERYS = frozenset({*dir(Task), "queue", *_RETRY_OPTIONS})
 _DEFAULTS = (None, False, "started", "block")
-_KIND_OF = {"limit": Limit, "batch": Batch}
+_FINDERS: dict[str, Callable[[Any], list[Any]]] = {"limit": limits_in, "batch": partial(objects_in, kind=Batch)}
 _EXAMPLES = {"limit": 'Limit("provider", rate_limit="10/s")', "batch": "Batch(size=100)"}
 _NEAR = 0.82
 
@@ -67,7 +68,7 @@ def options_needing_durability(cls: Any) -> Iterator[str]:
     for name in _own_attributes(cls):
         value = getattr_static(cls, name, None)
         is_option = name in _TASK_OPTIONS and value not in _DEFAULTS
-        if is_option or any(objects_in(value, kind) for kind in _KIND_OF.values()):
+        if is_option or any(find(value) for find in _FINDERS.values()):
             yield name
 
 
@@ -112,30 +113,27 @@ def _is_helper(cls: Any, name: str, option: str) -> bool:
     return not is_decorator_option(cls, name) and (type(value) in {FunctionType, property} or name == "transactions")
 
 
-def objects_in(value: Any, kind: type) -> list[Any]:
-    """Return the instances of a class that a value is or holds. Unlike `isinstance`, this evaluates no lazy object."""
-    if type(value) is dict:
-        value = list(value.values())
-    values = value if type(value) in {list, tuple, set, frozenset} else [value]
-    return [one for one in values if issubclass(type(one), kind)]
-
-
 def _misplaced_object(cls: Any, name: str) -> str:
     """Describe a Limit or a Batch that does not apply. A class may keep a further one for its own use."""
-    for option, kind in _KIND_OF.items():
-        applied = getattr(cls, option, None)
-        unused = [one for one in objects_in(getattr_static(cls, name, None), kind) if one != applied]
-        if unused and (is_decorator_option(cls, name) or not isinstance(applied, kind)):
-            return f"the {kind.__name__} in {name} is not read (pass one as {option})"
+    for option, find in _FINDERS.items():
+        applied = find(getattr(cls, option, None)) if _is_applied(cls, option) else []
+        unused = [one for one in find(getattr_static(cls, name, None)) if one not in applied]
+        if unused and (is_decorator_option(cls, name) or not applied):
+            return f"the {option.title()} in {name} is not read (pass one as {option})"
     return ""
+
+
+def _is_applied(cls: Any, option: str) -> bool:
+    """Return whether `limit` or `batch` has a value that the outbox reads."""
+    return limit_option(cls) is not None if option == "limit" else isinstance(getattr(cls, option, None), Batch)
 
 
 def _wrong_value(cls: Any, name: str) -> str:
     value = getattr_static(cls, name, None)
     is_passed = is_decorator_option(cls, name) and value is not None and value is not False
-    if name in _KIND_OF and not isinstance(value, _KIND_OF[name]) and (is_passed or is_limit_name(value)):
+    if name in _FINDERS and not _is_applied(cls, name) and (is_passed or is_limit_name(value)):
         return f"{name} is not a {name.title()} (pass one such as {_EXAMPLES[name]})"
-    if name == "burst" and (cls.rate_limit or isinstance(getattr(cls, "limit", None), Limit)):
+    if name == "burst" and (cls.rate_limit or limit_option(cls)):
         return "burst is not an option of a task (pass it to a Limit)"
     if name in _LIMIT_KEYS and is_passed:
         return f"{name} is not an option ({_LIMIT_KEY_HINT})"

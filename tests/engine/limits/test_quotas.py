@@ -229,16 +229,13 @@ def test_an_invalid_limit_is_refused(name, values, says):
         Limit(name, **values)
 
 
-def test_a_name_has_one_definition_and_a_task_one_limit(app, api):
+def test_a_name_has_one_definition_and_a_limit_replaces_the_default_rate(app, api):
     limit = Limit("api", rate_limit="1/s")
     Limit("api", rate_limit="60/m")
     with pytest.raises(ConfigurationError, match=r"defined twice, as rate_limit=1/s .* and as rate_limit=2/s"):
         Limit("api", rate_limit="2/s")
-    for name, value in {"rate_limit": "5/s", "concurrency": 2}.items():
-        with pytest.raises(ConfigurationError, match=f"task {name}: limit: cannot be combined"):
-            api.task(name, limit=limit, **{name: value}).delay()
     app.conf.task_default_rate_limit = "100/s"
-    assert api.task("b", limit=limit).outbox_flow.limit is limit
+    assert api.task("b", limit=limit).outbox_flow.quotas("b") == (limit.quota,)
     with pytest.warns(OutboxWarning, match="unknown-option"):
         assert api.task("c", limit=25).limit == 25
 
