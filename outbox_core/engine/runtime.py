@@ -169,7 +169,7 @@ class EngineRuntime:
         batches = {bot_id: self.flow(bot_id).batch for bot_id in (*self.bot_ids(), *self.tasks.keys())}
         return {bot_id: (one.size, one.wait_for.total_seconds()) for bot_id, one in batches.items() if one}
 
-    def declared_quotas(self) -> dict[str, Quota]:
+    def declared_quotas(self) -> dict[str, tuple[Quota, ...]]:
         """Return the limits that this process's code gives to its bots and tasks, by their ids."""
         flows = {bot_id: self.flow(bot_id) for bot_id in (*self.bot_ids(), *self.tasks.keys())}
-        return {bot_id: flow.quotas(bot_id)[0] for bot_id, flow in flows.items() if flow.limited}
+        return {bot_id: flow.quotas(bot_id) for bot_id, flow in flows.items() if flow.limited}

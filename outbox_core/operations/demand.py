@@ -55,7 +55,7 @@ class _Estimate:
         for worker in workers:
             self._batches.update(worker.batches)
         self._recent_runs: Mapping[Series, RecentRuns] = {}
-        if self._controls.overrides or any(quota.rate for quota in self._quotas.values()):
+        if self._controls.overrides or any(quota.rate for quotas in self._quotas.values() for quota in quotas):
             self._recent_runs = store.metrics.recent_runs(now, _MINUTES)
         self._default_queue = default_queue
         consumed = [queue for worker in workers for queue in worker.queues if queue != default_queue]
@@ -68,7 +68,7 @@ class _Estimate:
         """Count the processes for one tenant's work in one stored queue."""
         name = limiter_key(demand.queue)
         queue = queue_label(demand.queue, self._default_queue)
-        declared = self._quotas.get(name) or Quota(name)
+        declared = self._quotas.get(name, (Quota(name),))[0]
         quota = self._controls.applied(declared, demand.tenant_id)
         ready = self._ready_runs(demand, name, quota)
         allowed = min([ready, *self._allowed_starts(demand, name, quota)])

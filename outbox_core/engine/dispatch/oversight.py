@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.dispatch.loop import REST_S, Loop
-from outbox_core.engine.model.workers import RECORD_INTERVAL, SILENT_AFTER
+from outbox_core.engine.model.workers import RECORD_INTERVAL, SILENT_AFTER, limit_fields
 from outbox_core.engine.run.revoked_runs import revoked_runs
 from outbox_core.errors import AccessDeniedError, OutboxError
 
@@ -132,7 +132,7 @@ class Oversight:
         """Return the fields of the report that do not come from the pool, and change only with its tasks."""
         runtime = self._runtime
         return {
-            "limits": runtime.declared_quotas(),
+            **limit_fields(runtime.declared_quotas()),
             "batches": runtime.declared_batches(),
             "bots": tuple(sorted(runtime.bot_ids())),
             "app_name": runtime.service.name,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 CODE_FIELDS = (
     "tasks",
     "limits",
+    "other_limits",
     "batches",
     "schedules",
     "declared",
@@ -88,7 +89,9 @@ class WorkerReport:
     schedules: Sequence[str] = ()
     """The versions of its app's schedule entries, if it is `periodic`."""
     limits: Mapping[str, Quota] = field(default_factory=dict)
-    """The limits that its code gives to tasks and bots."""
+    """The first limit that its code gives to each task and bot. `quotas` has all of them."""
+    other_limits: Mapping[str, Sequence[Quota]] = field(default_factory=dict)
+    """The remaining limits of those that have several. Release 0.6.0 reports none."""
     batches: Mapping[str, tuple[int, float]] = field(default_factory=dict)
     """The size of each task's or bot's batches, and the seconds for which one waits."""
     declared: Sequence[str] | None = ()
@@ -122,6 +125,11 @@ class WorkerReport:
     def service(self) -> Service:
         """The service that the worker belongs to."""
         return Service(self.app_name, self.default_queue, self.app, self.broker)
+
+    @property
+    def quotas(self) -> dict[str, tuple[Quota, ...]]:
+        """All the limits that its code gives to each task and bot."""
+        return {bot_id: (first, *self.other_limits.get(bot_id, ())) for bot_id, first in self.limits.items()}
 
     @property
     def is_0_5_0_or_older(self) -> bool:
@@ -169,6 +177,14 @@ class WorkerStore(Protocol):
 
     def default_queues(self) -> frozenset[str]:
         """Return the default queues that workers have reported or, without reports, those of the newest calls."""
+
+
+def limit_fields(quotas: Mapping[str, Sequence[Quota]]) -> dict[str, Any]:
+    """Return the fields of a report whose `quotas` are these."""
+    return {
+        "limits": {bot_id: first for bot_id, (first, *_) in quotas.items()},
+        "other_limits": {bot_id: tuple(others) for bot_id, (_, *others) in quotas.items() if others},
+    }
 
 
 def current_workers(workers: Sequence[Worker]) -> list[Worker]:

@@ -25,12 +25,17 @@ def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list
     listed = ("queues", "tasks", "topics", "schedules", "unique", "keyed", "bots")
     lists = {name: list(getattr(report, name)) for name in listed}
     lists["parameters"] = [[bot_id, *names] for bot_id, names in report.parameters.items()]
-    lists["limits"] = [{"task": bot_id, **asdict(quota)} for bot_id, quota in report.limits.items()]
+    lists["limits"] = [_limit_entry(bot_id, quota) for bot_id, quota in report.limits.items()]
+    lists["other_limits"] = [_limit_entry(bot_id, one) for bot_id, rest in report.other_limits.items() for one in rest]
     lists["batches"] = [[bot_id, *batch] for bot_id, batch in report.batches.items()]
     lists["retentions"] = [[bot_id, keep.total_seconds()] for bot_id, keep in report.retentions.items()]
     values = asdict(report) | lists
     fields = {name: {"$literal": value} for name, value in values.items() if name not in {"worker_id", *unchanged}}
     return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
+
+
+def _limit_entry(bot_id: str, quota: Quota) -> dict[str, Any]:
+    return {"task": bot_id, **asdict(quota)}
 
 
 def decode_workers(documents: Iterable[Mapping[str, Any]], now: datetime) -> list[Worker]:
@@ -57,7 +62,8 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         app=stored_text(document, "app"),
         periodic=document.get("periodic") is True,
         schedules=_names(document.get("schedules")),
-        limits=_limits(document.get("limits")),
+        limits={bot_id: quotas[0] for bot_id, quotas in _limits(document.get("limits")).items()},
+        other_limits=_limits(document.get("other_limits")),
         batches=_batches(document.get("batches")),
         declared=None if document.get("declared") is None else _names(document["declared"]),
         app_name=stored_text(document, "app_name"),
@@ -84,9 +90,14 @@ def decode_peer(document: Mapping[str, Any]) -> Peer:
     return Peer(str(document["_id"]), topics, document.get("full") is True, stored_count(document, "concurrency"))
 
 
-def _limits(stored: object) -> dict[str, Quota]:
+def _limits(stored: object) -> dict[str, tuple[Quota, ...]]:
     entries = [one for one in stored if isinstance(one, dict)] if isinstance(stored, list) else []
-    return {stored_text(one, "task"): quota for one in entries if (quota := decode_quota(one))}
+    limits: dict[str, tuple[Quota, ...]] = {}
+    for entry in entries:
+        bot_id = stored_text(entry, "task")
+        if quota := decode_quota(entry):
+            limits[bot_id] = (*limits.get(bot_id, ()), quota)
+    return limits
 
 
 def _batches(stored: object) -> dict[str, tuple[int, float]]:

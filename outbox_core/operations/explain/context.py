@@ -58,7 +58,7 @@ class ExplainContext:
         self.store = store
         self.deployment = deployment
         self.limits = limits
-        self.own_quotas: Mapping[str, Quota] = {}
+        self.own_quotas: Mapping[str, tuple[Quota, ...]] = {}
         head = store.log.head()
         self.cursor = store.progress.look() or Cursor(seq=0, rev=0, now=head.now)
         self.head = head.last_seq if head.last_seq >= self.cursor.seq else store.log.head().last_seq
@@ -179,7 +179,7 @@ class ExplainContext:
     def limit_of(self, bot_id: str) -> AppliedLimit | None:
         """Return the limit of a task or bot. If no worker has reported one, it is the one that was last used."""
         if self.deployment is not None:
-            quota = declared_quotas(self.own_quotas, self.workers or ()).get(bot_id) or Quota(bot_id)
+            quota = declared_quotas(self.own_quotas, self.workers or ()).get(bot_id, (Quota(bot_id),))[0]
             controls = self.deployment.limiters.controls()
             if controls.restricts(quota):
                 tenant_id = self.store.tenant_id

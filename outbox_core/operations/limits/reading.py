@@ -82,14 +82,14 @@ class LimitStatus:
         return ", ".join(filter(None, [held, tenants, "overridden" if is_overridden else ""])) or "active"
 
 
-def declared_quotas(own: Mapping[str, Quota], workers: Sequence[Worker]) -> dict[str, Quota]:
-    """Return each task's and bot's limit as the newest live worker has it, or else an earlier one or this process."""
+def declared_quotas(own: Mapping[str, tuple[Quota, ...]], workers: Sequence[Worker]) -> dict[str, tuple[Quota, ...]]:
+    """Return each task's and bot's limits as the newest live worker has them, or an earlier one or this process."""
     quotas = dict(own)
     live = [worker for worker in workers if worker.alive]
     for worker in sorted(live or workers, key=lambda worker: worker.started_at):
         for name in worker.tasks:
             quotas.pop(name, None)
-        quotas.update(worker.limits)
+        quotas.update(worker.quotas)
     return quotas
 
 
@@ -100,7 +100,7 @@ class KnownLimits:
         workers = store.workers.all()
         self._store = store
         self._tasks = {*runtime.tasks.keys(), *(name for worker in workers for name in worker.tasks)}
-        self._by_task = declared_quotas(runtime.declared_quotas(), workers)
+        self._by_task = {name: all_[0] for name, all_ in declared_quotas(runtime.declared_quotas(), workers).items()}
         self.controls = store.limiters.controls()
         self._by_key = _controlled(self.controls) | {quota.key: quota for quota in self._by_task.values()}
 

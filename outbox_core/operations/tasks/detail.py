@@ -63,7 +63,11 @@ class TaskDetail:
 
 
 def task_detail(
-    store: Store, limits: Limits, any_id: object, tenant_id: str | None, own_quotas: Mapping[str, Quota] | None = None
+    store: Store,
+    limits: Limits,
+    any_id: object,
+    tenant_id: str | None,
+    own_quotas: Mapping[str, tuple[Quota, ...]] | None = None,
 ) -> TaskDetail:
     """Describe a task, given its task id or effect id. Raises EffectNotFoundError or InvalidInputError."""
     (effect,) = with_arguments(store, [find_task(store, as_id(any_id), tenant_id)])
