@@ -56,7 +56,8 @@ class AdmittedClaims:
         left_out = {work.tenant_id for work in slowed} if is_separate(turn.queue) else set()
         if not admission.across_tenants:
             tenant_ids = [tenant_id for tenant_id in tenant_ids if tenant_id not in left_out]
-        if not tenant_ids:
+        is_needless = turn.has_only_freed_permits and admission.is_only_for_batches
+        if not tenant_ids or is_needless:
             return None
         others = len(self._peers.others(self._peers.queue_topic(turn.queue)))
         takes_only_announced = others > 0 and bool(turn.announced) and not turn.has_freed_permit
@@ -77,17 +78,17 @@ class AdmittedClaims:
         claimed = len(claim.effects) if claim else 0
         used_s = self._runtime.clock.monotonic() - started_at
         has_own_share = takes_only_announced and claimed >= len(turn.announced)
-        again = [] if has_own_share and not admission.has_hidden_calls else admission.again
+        again = [] if has_own_share and not admission.last.has_hidden_calls else admission.last.again
         self._planner.note_admitted(admission.queue, again, claim, used_s)
         self._plan_later_claims(admission, again, competitors=0 if claimed else others)
         return claim
 
     def _plan_later_claims(self, admission: Admission, again: Collection[str], *, competitors: int) -> None:
         """Set a timer for each limit that must wait, unless its tenant is due `again`, and wake the next queues."""
-        for wait in admission.waits:
+        for wait in admission.last.waits:
             if wait.queue != admission.queue or wait.tenant_id not in again:
                 self._try_later(wait, competitors)
-        for limit in admission.limits:
+        for limit in admission.last.limits:
             if limit.next_turn is not None:
                 self._pass_turn(limit, limit.next_turn)
 

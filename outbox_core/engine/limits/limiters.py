@@ -206,6 +206,12 @@ class Limiter:
             permits=tuple(one for one in self.permits if one not in ended),
         )
 
+    def without(self, unused: Unused) -> Limiter:
+        """Return the state after permits that have just been granted are given back."""
+        permits = tuple(permit for permit in self.permits if permit.effect_id not in unused.effect_ids)
+        owed = max(0.0, self.owed_now - unused.cost)
+        return replace(self, permits=permits, owed=0.0, debt=owed, granted_at=self.now)
+
     def seen_from(self, queue: str) -> Limiter:
         """Return a copy in which `ahead` and `last_tenant` are those of the given stored queue."""
         before = takewhile(lambda entry: entry.queue != queue, self.queues)

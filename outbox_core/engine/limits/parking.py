@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import join_key
 from outbox_core.engine.limits.charges import read_charges
 from outbox_core.engine.limits.limiters import RESERVED_FOR
-from outbox_core.engine.limits.lines import LONGEST_SLEEP, LineChange, line_id
+from outbox_core.engine.limits.lines import LINE, LONGEST_SLEEP, LineChange, line_id
+from outbox_core.engine.limits.survey import MAX_DUE_LINES
 from outbox_core.engine.limits.turns import QueueLimit
 
 if TYPE_CHECKING:
@@ -44,8 +45,8 @@ class Parking:
         self._moving: dict[QueueLimit, list[Row]] = defaultdict(list)
         self.wake_times: list[datetime] = []
         """When the lines that were written or read are due."""
-        self.has_progress = False
-        """Whether a line that was due no longer is."""
+        self.has_uncovered_calls = False
+        """Whether the changes let the next claim read other lines, or other calls of a line."""
 
     @property
     def has_calls(self) -> bool:
@@ -112,7 +113,9 @@ class Parking:
         changes = [change for line in read if (change := self._change(line, gone))]
         opened = {limit.key: self._wake_time(limit) for limit in self._moving}
         self.wake_times += opened.values()
-        self.has_progress = any(self._ends_turn(change) for change in changes)
+        has_other_lines = len(read) >= MAX_DUE_LINES and any(map(self._ends_turn, changes))
+        has_other_calls = any(row.get(LINE) for rows in self._moving.values() for row in rows)
+        self.has_uncovered_calls = has_other_lines or has_other_calls
         if changes or opened:
             self._store.change(self._queue, self._rules, changes, opened)
         if opened:

@@ -8,7 +8,6 @@ back. A worker that dies in between wastes some rate, but exceeds no limit.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -75,7 +74,12 @@ class Permits:
             if calls := [call for call in granted if call not in used]:
                 cost = sum(call.costs[limit.key] for call in calls) if limit.quota.rate else 0.0
                 unused[limit] = Unused(limit.key, self._claim_id, [call.effect_id for call in calls], cost, self._now)
-        with suppress(TransientError):
+        if not unused:
+            return []
+        try:
             self._store.give_back(list(unused.values()))
-            return list(unused)
-        return []
+        except TransientError:
+            return []
+        for limit, one in unused.items():
+            limit.note(limit.limiter.without(one))
+        return list(unused)

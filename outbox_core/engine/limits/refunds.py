@@ -54,7 +54,8 @@ def _refund_claim(store: EngineStore, runtime: EngineRuntime, jobs: Sequence[Job
     for job in jobs:
         # Once another claim has taken an effect that was left, its permit would look reserved for several seconds.
         unused += unused_by(runtime, job, first.claimed_at, ends_permits=_was_left(job))
-    store.limiters.give_back(unused)
+    if unused:
+        store.limiters.give_back(unused)
     refunded = [one.key for one in unused if one.cost]
     if not refunded:
         return

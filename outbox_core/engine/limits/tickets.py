@@ -58,8 +58,8 @@ def _groups_to_reserve(call: Candidate) -> list[list[QueueLimit]]:
     whole = [limit for limit in limits if not limit.quota.is_divided]
     has_ticket = any(map(call.ticket, divided))
     if blocker.quota.is_divided:
-        changes_line = call.line not in {"", blocker.key}
-        return [divided] if has_ticket or changes_line or blocker.is_contested else []
+        loses_turn = bool(call.line) and any(one.key != call.line for one in call.refusing() if one in divided)
+        return [divided] if has_ticket or loses_turn or blocker.is_contested else []
     groups = [divided] if has_ticket else []
     if len(whole) > 1 and any(limit.is_contested or limit.limiter.tickets for limit in whole):
         groups.append(whole)

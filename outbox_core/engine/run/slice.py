@@ -106,10 +106,10 @@ def _claim(
             default_queue=runtime.default_queue,
         )
     claim = admission.claim([store.tenant_id], 1)  # Permits are taken only for effects that start at once.
-    while claim is None and admission.has_hidden_calls and not runtime.stopping():
+    while claim is None and admission.last.has_hidden_calls and not runtime.stopping():
         claim = admission.claim([store.tenant_id], 1)
     if claim is None:
-        for wait in admission.waits:
+        for wait in admission.last.waits:
             hint_queue(runtime.hints, store.tenant_id, wait.queue if is_parked(wait.queue) else queue, wait.seconds)
     return claim
 

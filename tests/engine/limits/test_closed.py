@@ -7,6 +7,7 @@ import pytest
 
 from outbox_core.engine.dispatch.peers import Peers
 from outbox_core.engine.dispatch.poller import Poller
+from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.store.polling import LimitReads, Polling, _poll_stages
 from tests.engine.dispatch.test_dispatcher import SECOND
 from tests.engine.limits.test_turns import Sharing
@@ -35,6 +36,9 @@ def test_a_poll_skips_a_held_backlog_and_finds_it_once_it_is_released(mongo_harn
         poller._poll(thorough=False)
         return tenants
 
+    for name in "ab" if found else ():  # A tenant's backlog leaves the polls once claims have parked it.
+        while mongo_harness.raw("trigger_effects", queue=f"#limit:{name}", tenant_id="acme"):
+            assert sharing.claim(name) is None
     poll()
     commands = []
     with profiled(mongo_harness.database, commands):
@@ -43,7 +47,7 @@ def test_a_poll_skips_a_held_backlog_and_finds_it_once_it_is_released(mongo_harn
     assert [one["keysExamined"] < 50 for one in reads] == [True]
     mongo_harness.store.limiters.release([key])
     poll()
-    assert "acme" in poll()
+    assert (ANY_TENANT if found else "acme") in poll()
 
 
 def test_a_poll_has_the_same_size_for_any_number_of_overrides_and_closed_queues(mongo_harness):

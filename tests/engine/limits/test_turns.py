@@ -5,12 +5,13 @@ from datetime import timedelta
 import pytest
 
 from outbox_core.engine.limits.admission import Admission
-from outbox_core.engine.limits.controls import Controls, Override
+from outbox_core.engine.limits.controls import Override
 from outbox_core.engine.limits.quotas import Limit
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.model.outcomes import Delivered, settlement
 from outbox_core.events.bots import Bot
+from outbox_core.events.transaction import retry_transaction
 from tests.harness.faults import Fault, FaultyStore, When
 
 pytestmark = [pytest.mark.promise("F06"), pytest.mark.usefixtures("own_limits")]
@@ -43,6 +44,12 @@ class Sharing:
         done = {one.effect_id: settlement(one, Delivered(), now, self.harness.limits, 1.0) for one in claim.effects}
         self.harness.store.tenant(claim.effects[0].tenant_id).effects.settle_claims([(claim, done)])
 
+    def override(self, key, override):
+        limiters = self.harness.store.limiters
+        retry_transaction(
+            self.harness.acme, self.runtime, lambda one: limiters.operate(key, override, None, one.transaction)
+        )
+
     def hold(self, key="#limit:api", **length):
         self.harness.acme.effects.hold_limiter(key, timedelta(**length), "a test")
 
@@ -63,7 +70,7 @@ def test_a_freed_permit_goes_to_the_queue_that_was_served_longest_ago(narrow):
     narrow.finish(running)
     narrow.finish(narrow.claim("b"))
     assert narrow.claim("b") is None
-    assert narrow.admission.limits[0].next_turn.queue == "#limit:c"
+    assert narrow.admission.last.limits[0].next_turn.queue == "#limit:c"
     assert narrow.claim("c").effects
 
 
@@ -83,7 +90,7 @@ def test_a_queue_whose_calls_are_gone_gives_up_its_turn(narrow):
         narrow.harness.change("trigger_effects", row["_id"], state="done")
     narrow.finish(running)
     assert (narrow.claim("a"), narrow.claim("b")) == (None, None)
-    assert narrow.admission.limits[0].next_turn.queue == "#limit:a"
+    assert narrow.admission.last.limits[0].next_turn.queue == "#limit:a"
     assert narrow.claim("a").effects
 
 
@@ -123,7 +130,7 @@ def test_a_waiting_queue_from_before_a_higher_rate_reserves_nothing(harness):
     sharing.finish(sharing.claim("a"))
     assert sharing.claim("b") is None
     override = Override({"rate_limit": "10/s"}, "ann", "a test", harness.now())
-    sharing.runtime.controls.update(Controls({"#limit:api": override}), harness.now())
+    sharing.override("#limit:api", override)
     assert sharing.claim("a").effects
 
 
@@ -145,7 +152,7 @@ def test_a_hold_refuses_a_worker_that_read_the_limiter_before_it(narrow):
         narrow.harness.store, Fault("limiters.grant", When.BEFORE, None, then=lambda: narrow.hold(hours=1))
     )
     assert narrow.claim("a", store=late) is None
-    assert 3_500 < narrow.admission.limits[0].wait_s < 3_601
+    assert 3_500 < narrow.admission.last.limits[0].wait_s < 3_601
 
 
 def test_a_shorter_hold_does_not_end_a_longer_one(narrow):

@@ -1,0 +1,223 @@
+"""Make one claim from a stored queue with limits, after its first read. `admission.py` lists the steps."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from outbox_core.engine.limits.candidates import Finder
+from outbox_core.engine.limits.choice import choose
+from outbox_core.engine.limits.outlook import Wait, note_waits, waits_of
+from outbox_core.engine.limits.parking import LONG_WAIT_S, Parking
+from outbox_core.engine.limits.permits import Permits
+from outbox_core.engine.limits.tickets import new_tickets, reserved_turns
+from outbox_core.engine.model.effect import Reservation
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.stored_queues import is_parked, unlimited_queue
+from outbox_core.errors import TransientError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from outbox_core.engine.limits.choice import Candidate
+    from outbox_core.engine.limits.reading import Reading
+    from outbox_core.engine.limits.turns import QueueLimit
+    from outbox_core.engine.model.effect import Claim
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.store.handles import EngineStore
+
+_SOONEST_S = 0.001
+_BUSY_S = 2.0
+_BULK_GAP_WHEN_BUSY = 9
+"""While calls start, the gap after parking in bulk is this multiple of its duration. Otherwise the two are equal."""
+
+
+class Round:
+    """One claim for some tenants in `queue`. If it chooses the tenants itself, one tenant stands for all of them.
+
+    Its public attributes say what should follow it.
+    """
+
+    def __init__(
+        self, store: EngineStore, runtime: EngineRuntime, queue: str, reading: Reading, tenant_ids: Sequence[str]
+    ) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._queue = queue
+        self._reading = reading
+        self._rules = reading.rules
+        self._backlog = runtime.backlogs[self._rules.queue]
+        self._chooses_tenants = self._rules.spans_tenants or is_parked(queue)
+        self._tenant_ids = tenant_ids
+        self._open_ids = [one for one in tenant_ids if self._is_open(one)]
+        self._closed_ids = [one for one in tenant_ids if one not in self._open_ids and self._needs_calls(one)]
+        self._calls: list[Candidate] = []
+        """The calls that it may start, in order."""
+        self._started: list[Candidate] = []
+        self._was_beaten = False
+        self.again: list[str] = []
+        """The tenants for which another claim may succeed at once."""
+        self.has_hidden_calls = False
+        """Whether another claim should follow even if this one got nothing, because it would consider other calls."""
+        self.waits: list[Wait] = []
+        """When to claim again."""
+
+    @property
+    def limits(self) -> list[QueueLimit]:
+        """The limiters that it has used. They say which queue's turn is next."""
+        skipped = {gate for gate in self._reading.gates if gate.tenant_id not in self._tenant_ids}
+        return [limit for limit in self._reading.limits.values() if limit not in skipped]
+
+    @property
+    def meets_other_tenants(self) -> bool:
+        """Whether it may consider the calls of tenants that it was not given, and so must know the paused ones."""
+        return bool(self._open_ids or self._closed_ids) and (self._chooses_tenants or self._rules.has_keys)
+
+    def _is_open(self, tenant_id: str) -> bool:
+        """Return whether a tenant's gates may allow a start. With tickets, that depends on the call."""
+        gates = self._reading.gates_of(tenant_id)
+        if self._rules.flow.batch and any(gate.is_claiming for gate in gates if not gate.is_slots):
+            return False
+        return all(gate.is_open or (gate.limiter.tickets and not gate.is_full) for gate in gates)
+
+    def _needs_calls(self, tenant_id: str) -> bool:
+        """Return whether the calls of a tenant that cannot start must be read, to reserve a turn or to park them."""
+        closed = [gate for gate in self._reading.gates_of(tenant_id) if not gate.is_open]
+        waits_long = any(gate.quota.is_divided and gate.wait_s > LONG_WAIT_S for gate in closed)
+        parks = waits_long and self._rules.may_park
+        reserves = any(gate.reserve_until() for gate in closed)
+        return parks or reserves or len(self._rules.own) > 1
+
+    def claim(self, wanted: int, paused: Collection[str], known: set[str] | None, *, suspects: bool) -> Claim | None:
+        """Claim up to `wanted` calls, and leave the others waiting. See `Admission.claim` for the arguments."""
+        finder = Finder(self._runtime, self._reading, paused, suspects=suspects)
+        if self._open_ids or self._closed_ids:
+            self._calls = self._find(finder, wanted, known)
+        self.has_hidden_calls = finder.has_hidden_calls
+        claim = self._claim_chosen(wanted)
+        self._leave_waiting(paused)
+        unread_ids = self._open_ids[wanted:]
+        self.again = [one for one in self._open_ids if one in unread_ids or self._may_succeed(one, claim)]
+        return claim and replace(claim, more=bool(self.again))
+
+    def _find(self, finder: Finder, wanted: int, known: set[str] | None) -> list[Candidate]:
+        open_ids = self._open_ids[:wanted]
+        gates = self._reading.gates
+        if is_parked(self._queue):
+            return finder.of_lines()
+        if not self._chooses_tenants:
+            found = finder.of_tenants([*open_ids, *self._closed_ids], wanted)
+            calls = [call for call in found if call.tenant_id in open_ids]
+        elif open_ids or len(self._rules.own) == 1:
+            last_tenant = gates[0].limiter.last_tenant if gates else self._backlog.last_tenant
+            count = min((gate.most_starts(wanted) for gate in gates), default=wanted)
+            calls = finder.of_next_tenants(last_tenant, max(1, count), known)
+        else:
+            calls = finder.of_sample()
+        if not open_ids:
+            return []
+        is_short = sum(call.can_start for call in calls) < wanted
+        if is_short and self._rules.has_keys and not self._reading.is_complete:
+            calls += finder.of_other_keys()
+        return calls
+
+    def _claim_chosen(self, wanted: int) -> Claim | None:
+        choice = choose(self._calls, wanted)
+        if not choice.chosen:
+            return None
+        is_batch = self._rules.flow.batch is not None
+        claim_id = self._runtime.entropy.token()
+        permits = Permits(self._store.limiters, claim_id, self._reading.now, is_batch=is_batch)
+        permitted = permits.take(choice, wanted)
+        claim = self._claim_permitted(permitted, claim_id) if permitted else None
+        claimed_ids = {effect.effect_id for effect in claim.effects} if claim else set()
+        self._started = [call for call in permitted if any(row["_id"] in claimed_ids for row in call.rows)]
+        if self._started:
+            self._backlog.last_tenant = self._started[-1].tenant_id
+            self._backlog.started_at = self._runtime.clock.monotonic()
+        refunded = permits.give_back_unused(self._started)
+        has_rate_left = claim is not None and any(limit.quota.rate for limit in refunded)
+        # Without spares, a concurrent claim can take all the chosen calls although the limits allow others.
+        may_allow_others = not (permitted or choice.spares or self._rules.is_plain or is_batch)
+        self._was_beaten = has_rate_left or may_allow_others
+        return claim
+
+    def _claim_permitted(self, calls: Sequence[Candidate], claim_id: str) -> Claim:
+        runtime = self._runtime
+        rows = [row for call in calls for row in call.rows]
+        is_batch = self._rules.flow.batch is not None
+        may_be_parked = self._rules.may_park or any(call.line for call in calls)
+        tenant_ids = list(dict.fromkeys(call.tenant_id for call in calls))
+        claim = self._store.group(tenant_ids).effects.claim_due(
+            len(rows),
+            worker=runtime.worker,
+            lease=runtime.limits.effect_lease,
+            queue=self._rules.queue,
+            default_queue=runtime.default_queue,
+            reserved=Reservation(claim_id, rows, self._reading.now, is_batch, may_be_parked),
+        )
+        with_rate = frozenset(call.tenant_id for call in calls if any(limit.quota.rate for limit in call.limits))
+        return replace(claim, tenants_with_rate=with_rate)
+
+    def _may_succeed(self, tenant_id: str, claim: Claim | None) -> bool:
+        """Return whether another claim for a tenant that was open may succeed at once."""
+        if self._was_beaten or self.has_hidden_calls:
+            return True
+        own = (call for call in self._calls if self._chooses_tenants or call.tenant_id == tenant_id)
+        has_calls = any(call in self._started or call.can_start for call in own)
+        gates = self._reading.gates_of(tenant_id)
+        return claim is not None and has_calls and all(gate.is_open for gate in gates)
+
+    # The calls that have not started
+
+    def _leave_waiting(self, paused: Collection[str]) -> None:
+        """Store what the other calls wait for, and compute when to claim again."""
+        reading = self._reading
+        waiting = [call for call in reading.calls.values() if call not in self._started]
+        parking = Parking(self._store.lines, reading)
+        staying = parking.add(waiting)
+        with suppress(TransientError):  # The claimed effects must reach their worker.
+            self._reserve(waiting)
+            self._park(parking, paused)
+            self._exempt_lacking()
+        note_waits(self._runtime, reading)
+        self.waits += waits_of(reading, self._queue, self._tenant_ids, staying, parking.wake_times)
+
+    def _reserve(self, waiting: Sequence[Candidate]) -> None:
+        usable = (call for call in self._calls if call in self._started or call.can_start)
+        needed = {limit for call in usable for limit in call.limits}
+        gates = [gate for gate in self._reading.gates if gate.tenant_id in self._open_ids or not gate.quota.per_tenant]
+        unneeded = [gate for gate in gates if gate in self.limits and gate.is_open and gate not in needed]
+        turns = reserved_turns(waiting, unneeded)
+        tickets = new_tickets(waiting)
+        if turns or tickets:
+            self._store.limiters.set_waiting(turns, tickets)
+
+    def _park(self, parking: Parking, paused: Collection[str]) -> None:
+        """Parking in bulk takes at most half of the time, and a tenth while calls start."""
+        clock = self._runtime.clock
+        backlog = self._backlog
+        began_at = clock.monotonic()
+        has_backlog = parking.has_calls and not self._reading.is_complete
+        is_bulk = has_backlog and not self._started and began_at >= backlog.bulk_at
+        has_more = parking.add_in_bulk(paused) if is_bulk else has_backlog
+        parking.write([call.effect_id for call in self._started])
+        if is_bulk:
+            gap = _BULK_GAP_WHEN_BUSY if began_at < backlog.started_at + _BUSY_S else 1
+            backlog.bulk_at = clock.monotonic() + gap * (clock.monotonic() - began_at)
+        if has_more:
+            wait_s = max(_SOONEST_S, backlog.bulk_at - clock.monotonic())
+            self.waits += [Wait(self._queue, tenant_id, wait_s) for tenant_id in self._open_ids or self._closed_ids]
+        has_unparked = parking.unpark_obstacles(paused)
+        self.has_hidden_calls |= has_unparked or parking.has_uncovered_calls
+
+    def _exempt_lacking(self) -> None:
+        """Move the calls that lack a key or a cost to the queue without limits, where a worker computes these."""
+        lacking = self._reading.lacking
+        if not lacking:
+            return
+        self._store.limiters.exempt(self._rules.queue, lacking, self._runtime.default_queue)
+        for tenant_id in dict.fromkeys(row["tenant_id"] for row in lacking.values()):
+            hint_queue(self._runtime.hints, tenant_id, unlimited_queue(self._rules.queue))
+        self.has_hidden_calls = True
