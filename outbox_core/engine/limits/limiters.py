@@ -355,8 +355,18 @@ class LimiterStore(Protocol):
     def operated(self, key: str, transaction: Transaction) -> tuple[Override | None, Hold | None]:
         """Return the override and the hold that operators have given a limiter."""
 
-    def operate(self, key: str, override: Override | None, hold: Hold | None, transaction: Transaction) -> None:
-        """Replace the override and the hold that operators have given a limiter. This does not lock the limiter."""
+    def operate(
+        self,
+        key: str,
+        override: Override | None,
+        hold: Hold | None,
+        transaction: Transaction,
+        key_text: str | None = None,
+    ) -> None:
+        """Replace the override and the hold that operators have given a limiter. This does not lock the limiter.
+
+        `key_text` is the plain key, which is kept only as long as there is an override.
+        """
 
     def release(self, keys: Collection[str]) -> None:
         """End the holds of these limiters, whoever made them, and wake their lines."""

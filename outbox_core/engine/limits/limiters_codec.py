@@ -225,8 +225,8 @@ def control_ids(keys: Collection[str]) -> list[str]:
     return list(dict.fromkeys(OPERATED + one for key in keys for one in control_keys(key)))
 
 
-def operating(key: str, override: Override | None, hold: Hold | None) -> Stages:
-    """Return the update that stores an operator's override and hold. An unchanged hold keeps its `held_at`."""
+def operating(key: str, override: Override | None, hold: Hold | None, key_text: str | None = None) -> Stages:
+    """Return the update of `LimiterStore.operate`. An unchanged hold keeps its `held_at`."""
     until = hold.until if hold else None
     fields: dict[str, Any] = {
         "override": {"$literal": asdict(override) if override else None},
@@ -234,6 +234,10 @@ def operating(key: str, override: Override | None, hold: Hold | None) -> Stages:
         "held_by": {"$literal": hold.by if hold else None},
         "held_at": {"$cond": [{"$eq": ["$held_until", until]}, "$held_at", NOW]} if hold else None,
     }
+    if override is None:
+        fields["key"] = "$$REMOVE"
+    elif key_text is not None:
+        fields["key"] = {"$literal": key_text}
     if mark := divided_mark(key):
         fields |= {**mark, IDLE_AT: "$$REMOVE" if override else until or NOW}
     return [{"$set": fields}]

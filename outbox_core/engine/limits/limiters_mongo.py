@@ -137,8 +137,15 @@ class MongoLimiters:
             found = self._limiters.find_one({"_id": codec.OPERATED + key}, session=session_of(transaction))
         return codec.decode_override(found or {}), codec.decode_hold(found or {})
 
-    def operate(self, key: str, override: Override | None, hold: Hold | None, transaction: Transaction) -> None:
-        update = codec.operating(key, override, hold)
+    def operate(
+        self,
+        key: str,
+        override: Override | None,
+        hold: Hold | None,
+        transaction: Transaction,
+        key_text: str | None = None,
+    ) -> None:
+        update = codec.operating(key, override, hold, key_text)
         with translated():
             self._limiters.update_one(
                 {"_id": codec.OPERATED + key}, update, upsert=True, session=session_of(transaction)

@@ -1,0 +1,239 @@
+"""Make the reads and writes of the operators of limits on MongoDB."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from pymongo import UpdateMany
+
+from outbox_core.admin.limit_store import CallSample, SampledCall
+from outbox_core.common.ids import join_key, split_key
+from outbox_core.common.payload import stored_text
+from outbox_core.common.scanning import note_scanned
+from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
+from outbox_core.engine.limits.limiters import Limiter, QueueUse
+from outbox_core.engine.limits.limiters_codec import IDLE_AT, LIMITERS, OPERATED, decode_override, starts_since
+from outbox_core.engine.limits.lines import LINE
+from outbox_core.engine.limits.lines_mongo import waking
+from outbox_core.engine.limits.quotas import SHARED, limit_of
+from outbox_core.engine.model.states import LIVE, UNFINISHED, State
+from outbox_core.engine.model.stored_queues import unkeyed_queue
+from outbox_core.engine.store.due_queues import distinct_values
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.features import UnlessIndexIsPending
+from outbox_core.stores.mongo.indexes import BY_ID, LIVE_STATES, STATE_INDEX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+    from datetime import datetime
+    from typing import TypeVar
+
+    from pymongo.database import Database
+
+    from outbox_core.engine.limits.charges import Charges
+    from outbox_core.engine.limits.controls import Override
+
+    Document = dict[str, Any]
+    _T = TypeVar("_T")
+
+_HAS_OVERRIDE = {"override.at": {"$exists": True}}
+"""The filter of the index `overrides_by_limit`, which a query must include to use it."""
+
+_SAMPLED_FIRST = 1_000
+"""A sample is complete unless a stored queue has more running or more waiting calls than this."""
+
+_STRETCHES = 10
+_SAMPLED_PER_STRETCH = 100
+_SAMPLED_FIELDS = ["tenant_id", "not_before", CHARGES]
+_MOVED_PER_WRITE = 1_000
+_STARTS_FIELDS = ["minute", "starts", "earlier_starts"]
+
+
+class MongoLimitAdmin:
+    """A `LimitAdmin` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database
+        latest = database.with_options(codec_options=TOLERANT, read_concern=LOCAL)
+        self._limiters = latest[LIMITERS]
+        self._effects = latest[EFFECTS]
+
+    def controlled(self, now: datetime) -> Sequence[str]:
+        keys = []
+        for in_force in (_HAS_OVERRIDE, {"held_until": {"$gt": now}}):
+            after = ""
+            while found := self._read({"limit": {"$gt": after}, **in_force}, ["limit"], 1, sort=[("limit", 1)]):
+                keys.append(_limiter_key(found[0]))
+                after = found[0]["limit"]
+        return keys
+
+    def overrides_below(self, key: str, after: str, limit: int) -> Mapping[str, Override | None]:
+        query: Document = {"limit": limit_of(key), **_HAS_OVERRIDE, "_id": {"$gt": OPERATED + after}}
+        if limit_of(key) != key:
+            query["$and"] = [_ids_below(OPERATED + key)]
+        found = self._read(query, ["override"], limit, sort=BY_ID)
+        return {_limiter_key(document): decode_override(document) for document in found}
+
+    def held_below(self, key: str, now: datetime, limit: int) -> Sequence[str]:
+        query: Document = {"limit": limit_of(key), "held_until": {"$gt": now}}
+        if limit_of(key) != key:
+            query["$or"] = [_ids_below(key), _ids_below(OPERATED + key)]
+        return list(map(_limiter_key, self._read(query, ["_id"], limit)))
+
+    def indebted(self, key: str, after: str, limit: int) -> Sequence[str]:
+        query = {"_id": {"$gt": after}, "debt": {"$gt": 0}, "$or": [{"_id": key}, _limiters_below(key)]}
+        return list(map(_limiter_key, self._read(query, ["_id"], limit, sort=BY_ID)))
+
+    def forgive(self, keys: Collection[str]) -> None:
+        now = estimated_now(self._database)
+        forgiven = {"debt": "$$REMOVE", IDLE_AT: {"$cond": [f"${IDLE_AT}", NOW, "$$REMOVE"]}}
+        writes = [UpdateMany({"_id": {"$in": list(keys)}}, [{"$set": forgiven}])]
+        writes += [waking(key, now) for key in keys if limit_of(key) != key]
+        with translated():
+            self._limiters.bulk_write(writes)
+
+    def limiters(self, keys: Collection[str], now: datetime) -> Mapping[str, Limiter]:
+        found = self._by_id(keys, None)
+        return {key: Limiter.of(found.get(key, {}), now) for key in keys}
+
+    def key_texts(self, keys: Collection[str]) -> Mapping[str, str]:
+        found = self._by_id([OPERATED + key for key in keys], ["key"])
+        return {key: document["key"] for key, document in found.items() if isinstance(document.get("key"), str)}
+
+    def starts(self, keys: Collection[str], since: datetime) -> Mapping[str, int]:
+        found = self._by_id(keys, _STARTS_FIELDS)
+        return {key: starts_since(found.get(key, {}), since) for key in keys}
+
+    def starts_below(self, key: str, since: datetime, limit: int) -> Sequence[int]:
+        query = {"granted_at": {"$gte": since}, **_limiters_below(key)}
+        found = self._read(query, _STARTS_FIELDS, limit, hint="limiter_ttl")
+        return [starts_since(document, since) for document in found]
+
+    def _by_id(self, ids: Collection[str], fields: list[str] | None) -> dict[str, Document]:
+        found = self._read({"_id": {"$in": list(ids)}}, fields, len(ids)) if ids else []
+        return {_limiter_key(document): document for document in found}
+
+    def _read(self, query: Document, fields: list[str] | None, limit: int, **options: Any) -> list[Document]:  # noqa: ANN401 - the driver's options
+        with translated():
+            return list(self._limiters.find(query, fields, limit=limit, batch_size=limit + 1, **options))
+
+    def sample(self, queues: Collection[str], tenant_id: str, now: datetime) -> CallSample:
+        calls: dict[object, SampledCall] = {}
+        is_complete = True
+        for queue in queues:
+            for state in LIVE:
+                query = _in_use(queue, state, tenant_id, now)
+                found = self._sampled(query, _SAMPLED_FIRST + 1)
+                if len(found) > _SAMPLED_FIRST:
+                    is_complete = False
+                    found += self._later(query, found[-1]["not_before"])
+                for row in found:
+                    is_running = state is State.CLAIMED
+                    calls[row["_id"]] = SampledCall(stored_text(row, "tenant_id"), read_charges(row), is_running)
+        return CallSample(list(calls.values()), is_complete)
+
+    def _later(self, query: Document, after: datetime) -> list[Document]:
+        """Read the newest calls and some at even intervals, because the calls of one key are often sent together."""
+        found = self._sampled(query, _SAMPLED_PER_STRETCH, order=-1)
+        newest = found[0]["not_before"] if found else after
+        interval = (newest - after) / _STRETCHES
+        for number in range(1, _STRETCHES):
+            stretch = {**query["not_before"], "$gte": after + number * interval}
+            found += self._sampled({**query, "not_before": stretch}, _SAMPLED_PER_STRETCH)
+        return found
+
+    def _sampled(self, query: Document, limit: int, order: int = 1) -> list[Document]:
+        options: Document = {"hint": "due", "sort": [("not_before", order)], "limit": limit, "batch_size": limit + 1}
+        with translated():
+            return list(self._effects.find(query, _SAMPLED_FIELDS, **options))
+
+    def use(self, queue: str, tenant_id: str, limit_key: str, now: datetime, limit: int) -> QueueUse:
+        def count(query: Document, index: str) -> int:
+            return self._effects.count_documents(query, limit=limit, hint=index)
+
+        running = _of_key(count, _in_use(queue, State.CLAIMED, tenant_id, now), limit_key)
+        waiting = _of_key(count, _in_use(queue, State.PENDING, tenant_id, now), limit_key)
+        return QueueUse(queue, running, waiting)
+
+    def charges(self, queues: Collection[str], tenant_id: str, limit_key: str) -> Charges:
+        def find(query: Document, index: str) -> Document | None:
+            return self._effects.find_one(query, [CHARGES], hint=index)
+
+        own = {"tenant_id": tenant_id} if tenant_id else {}
+        for state in LIVE_STATES:
+            if found := _of_key(find, {"queue": {"$in": list(queues)}, "state": state, **own}, limit_key):
+                return read_charges(found)
+        return ()
+
+    def marked_calls(self) -> Iterator[Mapping[str, Sequence[str]]]:
+        live = {"queue": {"$gt": ""}, "state": {"$in": LIVE_STATES}}
+        marked = list(filter(_is_marked, distinct_values(self._database, "queue", live, "queued")))
+        for state in (*UNFINISHED, State.FAILED):
+            query = {"state": state.value, **({"queue": {"$in": marked}} if state in LIVE else {})}
+            index = "queued" if state in LIVE else STATE_INDEX[state]
+            with translated():
+                cursor = iter(self._effects.find(query, ["queue"], hint=index, batch_size=_MOVED_PER_WRITE))
+                while rows := list(islice(cursor, _MOVED_PER_WRITE)):
+                    note_scanned(len(rows), "tasks")
+                    if page := _marked_by_queue(rows):
+                        yield page
+
+    def unmark(self, queue: str, effect_ids: Collection[str]) -> int:
+        tenant_ids = list({split_key(effect_id)[0] for effect_id in effect_ids})
+        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": {"$in": tenant_ids}, "queue": queue}
+        update = {"$set": {"queue": unkeyed_queue(queue) or None}, "$unset": {LINE: ""}}
+        with translated():
+            return self._effects.update_many(query, update, hint=BY_ID).modified_count
+
+
+def _limiter_key(document: Mapping[str, Any]) -> str:
+    return str(document["_id"]).removeprefix(OPERATED)
+
+
+def _ids_below(identity: str) -> Document:
+    return {"_id": {"$gt": join_key(identity, ""), "$lt": join_key(identity, "~")}}
+
+
+def _limiters_below(key: str) -> Document:
+    """Return the filter for the limiters below one. Those of a whole limit's tenants share no prefix."""
+    if limit_of(key) != key:
+        return _ids_below(key)
+    name = re.escape(key)
+    pattern = rf"\|{name}(\||$)|^{name}\|" if key.startswith(SHARED) else rf"\|{name}$"
+    return {"_id": {"$regex": pattern}}
+
+
+def _in_use(queue: str, state: State, tenant_id: str, now: datetime) -> Document:
+    """Return the filter for the calls whose leases have not expired, or for the pending ones that are due."""
+    times = {"$gt": now} if state is State.CLAIMED else {"$gte": FIRST_DATE, "$lte": now}
+    own = {"tenant_id": tenant_id} if tenant_id else {}
+    return {"queue": queue, "state": state.value, "not_before": times, **own}
+
+
+def _of_key(read: Callable[[Document, str], _T], query: Document, limit_key: str) -> _T:
+    """Call `read` with a query that is narrowed to an entry of LIMIT_KEYS, if one is given, and with the best index."""
+    if limit_key:
+        query = {**query, LIMIT_KEYS: {"$exists": True, "$eq": limit_key}}
+    if limit_key and query["state"] == State.PENDING:
+        with UnlessIndexIsPending(), translated():
+            return read(query, "keyed")
+    with translated():
+        return read(query, "queued" if "tenant_id" in query else "due")
+
+
+def _is_marked(queue: str) -> bool:
+    return unkeyed_queue(queue) != queue
+
+
+def _marked_by_queue(rows: Sequence[Document]) -> dict[str, list[str]]:
+    by_queue = defaultdict(list)
+    for row in rows:
+        if _is_marked(stored_text(row, "queue")):
+            by_queue[row["queue"]].append(row["_id"])
+    return by_queue
