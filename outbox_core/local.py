@@ -17,8 +17,10 @@ from outbox_core.common.process import PerProcess
 from outbox_core.common.system import SystemEntropy
 from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.engine.keys.staged import RELAY
+from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.model.hints import unblock
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.stored_queues import is_parked
 from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.events.bots import Bot
 from outbox_core.events.following.followers import EventFollowers
@@ -132,7 +134,8 @@ class LocalOutbox(Outbox):
                     progressed = True
                 progressed = progressed or (report is not None and (report.claimed > 0 or report.more))
             for queue, tenants in maintenance.due_queues().items():
-                for tenant in tenants:
+                # A claim from lines chooses the tenants itself, and the listed ones may all be paused.
+                for tenant in [ANY_TENANT] if is_parked(queue) else tenants:
                     report = self.run_slice(tenant, queue=queue)
                     progressed |= report is not None and (report.claimed > 0 or report.more)
             if not self._turns.run_queued():

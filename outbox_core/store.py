@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from outbox_core.admin.write_refusals import WriteProbe
     from outbox_core.boards.model import BoardStore, CardStore
     from outbox_core.common.transactions import Transaction, Transactions
+    from outbox_core.engine.limits.charges import Charges
+    from outbox_core.engine.limits.quotas import Quota
     from outbox_core.engine.model.outcomes import RunRecord
     from outbox_core.engine.model.server_clock import FutureTimes
     from outbox_core.engine.model.stored import StoredEffect
@@ -146,6 +148,10 @@ class Store(EngineStore, Protocol):
     @property
     def all_tenants(self) -> SubscriptionStore:
         """The subscriptions under the tenant ALL_TENANTS. Change the declared ones only through `declarations`."""
+
+    @property
+    def limited_calls(self) -> LimitedCalls:
+        """The calls that wait for limits, as operators see them."""
 
     @property
     def future_times(self) -> FutureTimes:
@@ -305,35 +311,67 @@ class RetentionStore(Protocol):
         """Delete up to `limit` of a tenant's old events that nothing needs. Returns whether more may remain."""
 
 
-class QueueDemand(Protocol):
+class QueueDemand(NamedTuple):
     """One tenant's running and due effects in one stored queue."""
 
-    @property
-    def queue(self) -> str:
-        """The stored queue."""
+    queue: str
+    tenant_id: str
+    running: int
+    """The number of busy processes."""
+    due: int
+    since: datetime
+    """When the first effect became due."""
+    charges: Charges = ()
+    """The keys and costs of each of the effects, if they were read."""
 
-    @property
-    def tenant_id(self) -> str:
-        """The tenant."""
 
-    @property
-    def running(self) -> int:
-        """The number of busy processes."""
+class DueLine(NamedTuple):
+    """The first call of a line that has been due `since` then; see `engine/limits/lines.py`."""
 
-    @property
-    def due(self) -> int:
-        """The number of due effects."""
+    call: StoredEffect
+    since: datetime
 
-    @property
-    def since(self) -> datetime:
-        """When the first effect became due."""
+
+class LimitedCalls(Protocol):
+    """Bounded reads of the calls that wait for limits. A returned call has only its place and its charges.
+
+    The calls of the `paused` tenants are left out. Every method may raise TransientError.
+    """
+
+    def parked_queues(self) -> Sequence[str]:
+        """Return the stored queues that have parked calls."""
+
+    def needing_workers(self, queues: Iterable[str], for_s: float = 0) -> Sequence[str]:
+        """Return these stored queues, except the parked ones in which no line has been due for `for_s` seconds."""
+
+    def due_lines(self, queue: str, until: datetime, limit: int, paused: Collection[str] = ()) -> Sequence[DueLine]:
+        """Return the lines of a parked queue that have calls and are due by `until`, oldest first.
+
+        A queue without any line, as release 0.6.0 can leave one, counts as one due line, because it needs a sweep.
+        """
+
+    def due_calls(
+        self, queue: str, until: datetime, limit: int, paused: Collection[str] = ()
+    ) -> Sequence[StoredEffect]:
+        """Return the calls of a stored queue that are due by `until`, oldest first."""
+
+    def competing(
+        self, call: StoredEffect, quota: Quota, now: datetime, limit: int, default_queue: str
+    ) -> Sequence[StoredEffect]:
+        """Return the first due calls of a call's task that wait for the same limiter, in claim order.
+
+        Unless the limit is per key, they are those of the call's tenant, because tenants take turns.
+        """
 
 
 class DeploymentMetrics(MetricsStore, Protocol):
     """The metrics of the database that holds the effects."""
 
     def demand(self, now: datetime) -> Sequence[QueueDemand]:
-        """Count the busy processes and the due effects of each stored queue and tenant. Running work comes first."""
+        """Count the busy processes and the due effects of each stored queue and tenant. Running work comes first.
+
+        Running calls are also grouped by their charges. Parked calls are left out.
+        """
 
     def has_due_schedule(self, now: datetime) -> bool:
         """Return whether a schedule of tasks or of events is due. Those of paused tenants do not count."""

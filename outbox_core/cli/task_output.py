@@ -212,6 +212,7 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         ("subscription", task.subscription),
         ("queue", task.queue or default_queue),
         ("tenant", "" if task.tenant_id == DEFAULT_TENANT else task.tenant_id),
+        *(("limit", charge.text()) for charge in detail.limits),
         ("called", _moment(task.created_at, detail.now)),
         ("deadline", _moment(task.deadline, detail.now)),
         *(("operator", action_text(action)) for action in explanation.asked),

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
+from functools import cached_property
+from statistics import fmean
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.limits.charges import DEFAULT_COST, charge_for
+from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.limits.quotas import Quota
-from outbox_core.engine.model.stored_queues import limiter_key, queue_label
+from outbox_core.engine.limits.turns import Owner
+from outbox_core.engine.model.stored_queues import is_keyed, limiter_key, queue_label
+from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.limits.reading import declared_quotas
+from outbox_core.store import QueueDemand
 from outbox_core.telemetry.task_runs import By, Series
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import QueueDemand, Store
+    from outbox_core.store import Store
     from outbox_core.telemetry.metrics import Overview
     from outbox_core.telemetry.task_runs import RecentRuns
 
@@ -25,15 +33,25 @@ _MINUTES = 15
 _ASSUMED_RUN_S = 10.0
 """Stands for the duration of a task with a rate, until one of its runs has ended."""
 
+_SAMPLE = 1_000
+"""The most due calls whose keys and costs are read in one stored queue, and the most due keys."""
+
+_LIMITERS_PER_READ = 5_000
+_MOST_STARTS_PER_S = 1e9
+"""It keeps the estimate finite if a cost is almost 0."""
+
 
 def wanted_processes(store: Store, runtime: Runtime, now: datetime, default_queue: str) -> Counter[str]:
     """Count what runs, and what could start within its limits. A batch needs one process.
 
-    The work of `default_queue` counts under "". So do due schedules, whose calls get their queues when they fire.
+    Parked calls count once for each key that is due. The work of `default_queue` counts under "". So do due schedules,
+    whose calls get their queues when they fire.
     """
     workers = sorted(store.workers.all(), key=lambda worker: worker.started_at)
-    estimate = _Estimate(store, runtime, workers, now, default_queue)
-    for demand in store.metrics.demand(now):  # Running work comes first.
+    quotas = declared_quotas(runtime.declared_quotas(), workers)
+    work = _Work(store, quotas, now)
+    estimate = _Estimate(store, runtime, workers, work, default_queue)
+    for demand in work.demands:
         estimate.add(demand)
     wanted = estimate.by_queue
     if store.metrics.has_due_schedule(now):
@@ -41,22 +59,91 @@ def wanted_processes(store: Store, runtime: Runtime, now: datetime, default_queu
     return wanted
 
 
+class _Work:
+    """The running and the due work, with the holds, overrides and costs that apply to it."""
+
+    def __init__(self, store: Store, quotas: Mapping[str, tuple[Quota, ...]], now: datetime) -> None:
+        self._store = store
+        self._quotas = quotas
+        self.now = now
+        self._sample: list[StoredEffect] = []
+        self.demands = self._read_demands()
+        """Running work comes first."""
+        self.controls = self._read_controls()
+
+    def _quotas_of(self, queue: str) -> tuple[Quota, ...]:
+        name = limiter_key(queue)
+        return self._quotas.get(name) or (Quota(name),)
+
+    def owners(self, demand: QueueDemand) -> list[Owner]:
+        """Return the limiters that the work needs."""
+        quotas = self._quotas_of(demand.queue)
+        return [Owner(quota, demand.tenant_id, quota.digest_in(demand.charges)) for quota in quotas]
+
+    def mean_cost(self, demand: QueueDemand, quota: Quota) -> float | None:
+        """Estimate what one call costs under a limit, or return None if the calls have no costs."""
+        if quota.per_key:
+            return charge_for(demand.charges, quota.key).cost
+        return self._mean_costs.get((limiter_key(demand.queue), quota.key))
+
+    @cached_property
+    def _mean_costs(self) -> dict[tuple[str, str], float]:
+        """The mean costs of the calls that were read, by task and limit."""
+        costs = defaultdict(list)
+        for call in self._sample:
+            for charge in call.charges:
+                if charge.cost is not None:
+                    costs[limiter_key(call.queue), charge.limit].append(charge.cost)
+        return {key: fmean(values) for key, values in costs.items()}
+
+    def _read_demands(self) -> list[QueueDemand]:
+        """Where a limit is per key, a sample of single calls replaces the count of due ones."""
+        store = self._store
+        counted = store.metrics.demand(self.now)
+        keyed = sorted({demand.queue for demand in counted if demand.due and is_keyed(demand.queue)})
+        parked = store.limited_calls.parked_queues()
+        if not (keyed or parked):
+            return list(counted)
+        paused = [pause.scope.tenant_id for pause in store.pauses.all() if pause.scope.kind is PauseKind.TENANT]
+        single: list[StoredEffect] = []
+        for queue in keyed:
+            calls = store.limited_calls.due_calls(queue, self.now, _SAMPLE, paused)
+            self._sample += calls
+            if any(quota.per_key for quota in self._quotas_of(queue)):
+                single += calls
+        replaced = {call.queue for call in single}
+        for queue in parked:
+            calls = [line.call for line in store.limited_calls.due_lines(queue, self.now, _SAMPLE, paused)]
+            self._sample += calls
+            single += calls
+        kept = [one._replace(due=0) if one.queue in replaced and not one.charges else one for one in counted]
+        return [*kept, *(QueueDemand(one.queue, one.tenant_id, 0, 1, self.now, one.charges) for one in single)]
+
+    def _read_controls(self) -> Controls:
+        limiters = self._store.limiters
+        whole = limiters.controls()
+        overrides = dict(whole.overrides)
+        holds = dict(whole.holds)
+        keys = sorted({owner.key for demand in self.demands for owner in self.owners(demand) if owner.quota.is_divided})
+        for start in range(0, len(keys), _LIMITERS_PER_READ):
+            found = limiters.controls_of(keys[start : start + _LIMITERS_PER_READ])
+            overrides |= found.overrides
+            holds |= {key: max(hold, holds.get(key, hold)) for key, hold in found.holds.items()}
+        return Controls(overrides, holds)
+
+
 class _Estimate:
     """Adds up the processes of each queue. Work that is added earlier uses up the limits that later work shares."""
 
     def __init__(
-        self, store: Store, runtime: Runtime, workers: Sequence[Worker], now: datetime, default_queue: str
+        self, store: Store, runtime: Runtime, workers: Sequence[Worker], work: _Work, default_queue: str
     ) -> None:
-        self._now = now
+        self._store = store
+        self._work = work
         self._tenant_slots = runtime.limits.tenant_slots
-        self._quotas = declared_quotas(runtime.declared_quotas(), workers)
-        self._controls = store.limiters.controls()
         self._batches = dict(runtime.declared_batches())
         for worker in workers:
             self._batches.update(worker.batches)
-        self._recent_runs: Mapping[Series, RecentRuns] = {}
-        if self._controls.overrides or any(quota.rate for quotas in self._quotas.values() for quota in quotas):
-            self._recent_runs = store.metrics.recent_runs(now, _MINUTES)
         self._default_queue = default_queue
         consumed = [queue for worker in workers for queue in worker.queues if queue != default_queue]
         self.by_queue = Counter(dict.fromkeys(consumed, 0))
@@ -64,54 +151,66 @@ class _Estimate:
         self._by_limiter: Counter[str] = Counter()
         self._starting_by_limiter: Counter[str] = Counter()
 
+    @cached_property
+    def _recent_runs(self) -> Mapping[Series, RecentRuns]:
+        return self._store.metrics.recent_runs(self._work.now, _MINUTES)
+
     def add(self, demand: QueueDemand) -> None:
         """Count the processes for one tenant's work in one stored queue."""
-        name = limiter_key(demand.queue)
         queue = queue_label(demand.queue, self._default_queue)
-        declared = self._quotas.get(name, (Quota(name),))[0]
-        quota = self._controls.applied(declared, demand.tenant_id)
-        ready = self._ready_runs(demand, name, quota)
-        allowed = min([ready, *self._allowed_starts(demand, name, quota)])
-        starting = max(allowed, 0)
+        owners = self._work.owners(demand)
+        ready = self._ready_runs(demand, owners)
+        allowed = [ready, *(count for owner in owners for count in self._allowed_starts(demand, owner))]
+        if self._tenant_slots:
+            allowed.append(self._tenant_slots - self._by_tenant[demand.tenant_id] - demand.running)
+        starting = max(min(allowed), 0)
         queue_is_idle = self.by_queue[queue] + demand.running == 0
         if ready > 0 and queue_is_idle:
             starting = max(starting, 1)  # Queues that share a full limit take turns.
         processes = demand.running + starting
-        limiter = quota.limiter_key(demand.tenant_id)
         self.by_queue[queue] += processes
         self._by_tenant[demand.tenant_id] += processes
-        self._by_limiter[limiter] += processes
-        self._starting_by_limiter[limiter] += starting
+        for owner in owners:
+            self._by_limiter[owner.key] += processes
+            self._starting_by_limiter[owner.key] += starting
 
-    def _ready_runs(self, demand: QueueDemand, name: str, quota: Quota) -> int:
-        """Count the due runs, unless their limit is held. A partial batch counts once it has waited long enough."""
-        if self._controls.hold(quota, demand.tenant_id).until > self._now:
+    def _batch_of(self, demand: QueueDemand) -> tuple[int, float]:
+        return self._batches.get(limiter_key(demand.queue), (1, 0.0))
+
+    def _ready_runs(self, demand: QueueDemand, owners: Sequence[Owner]) -> int:
+        """Count the due runs, unless a limit is held. A partial batch counts once it has waited long enough."""
+        now = self._work.now
+        if any(self._work.controls.hold(*owner).until > now for owner in owners):
             return 0
-        batch_size, batch_wait_s = self._batches.get(name, (1, 0.0))
-        waited_s = (self._now - demand.since).total_seconds()
+        batch_size, batch_wait_s = self._batch_of(demand)
+        waited_s = (now - demand.since).total_seconds()
         if waited_s >= batch_wait_s:
             return math.ceil(demand.due / batch_size)
         return demand.due // batch_size
 
-    def _allowed_starts(self, demand: QueueDemand, name: str, quota: Quota) -> list[int]:
-        """Return how many more runs each limit allows. The number is negative if that limit is exceeded."""
-        limiter = quota.limiter_key(demand.tenant_id)
-        allowed = []
+    def _allowed_starts(self, demand: QueueDemand, owner: Owner) -> Iterator[int]:
+        """Yield how many more runs a limiter's concurrency and rate allow. It is negative if they are exceeded."""
+        quota = self._work.controls.applied(*owner)
         if quota.concurrency:
-            allowed.append(quota.concurrency - self._by_limiter[limiter] - demand.running)
-        if self._tenant_slots:
-            allowed.append(self._tenant_slots - self._by_tenant[demand.tenant_id] - demand.running)
-        if quota.rate:
-            allowed.append(self._allowed_by_rate(name, quota.rate, limiter))
-        return allowed
+            yield quota.concurrency - self._by_limiter[owner.key] - demand.running
+        if quota.rate and (cost := self._cost_of_run(demand, quota)):
+            yield self._allowed_by_rate(limiter_key(demand.queue), quota.rate / cost, owner.key)
 
-    def _allowed_by_rate(self, name: str, rate: float, limiter: str) -> int:
+    def _cost_of_run(self, demand: QueueDemand, quota: Quota) -> float:
+        cost = self._work.mean_cost(demand, quota)
+        if cost is None:
+            return DEFAULT_COST
+        batch_size, _wait_s = self._batch_of(demand)
+        return cost * max(1, min(batch_size, demand.due))
+
+    def _allowed_by_rate(self, name: str, starts_per_s: float, limiter: str) -> int:
         """The processes that a rate keeps busy are its starts per second times the mean duration of a run."""
+        starts_per_s = min(starts_per_s, _MOST_STARTS_PER_S)
         recent = self._recent_runs.get(Series(By.NAME, name))
         if recent and recent.run.buckets:
-            busy = math.ceil(rate * recent.run.seconds / recent.run.buckets.total())
+            busy = math.ceil(starts_per_s * recent.run.seconds / recent.run.buckets.total())
             return busy - self._by_limiter[limiter]
-        return math.ceil(rate * _ASSUMED_RUN_S) - self._starting_by_limiter[limiter]
+        return math.ceil(starts_per_s * _ASSUMED_RUN_S) - self._starting_by_limiter[limiter]
 
 
 def wanted_for_upkeep(overview: Overview) -> int:

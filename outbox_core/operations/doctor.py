@@ -211,7 +211,8 @@ class Doctor:
     @cached_property
     def _in_use(self) -> _InUse:
         bots = bots_in_use(driver_database(self._outbox.store))
-        queues = {*map(broker_queue, self._outbox.store.maintenance.due_queues())}
+        store = self._outbox.store
+        queues = {*map(broker_queue, store.limited_calls.needing_workers(store.maintenance.due_queues()))}
         queues |= {bot.flow.queue for bot in registry if bot.bot_id in bots}
         # Another service's workers may use another broker, and so not answer.
         queues -= {queue for worker in self._services.others if worker.alive for queue in worker.queues}

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from outbox_core.common.redaction import redact_arguments, redact_text, redact_value, without_values
+from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS
+from outbox_core.engine.limits.lines import LINE
+from outbox_core.engine.limits.quotas import SHARED
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.stored import EVENT_FIELDS, StoredEffect
 from outbox_core.engine.model.stored_entries import read_run_times
@@ -15,6 +19,30 @@ from outbox_core.tasks.display import EMBEDDED, hidden_in_task, hides_arguments,
 
 _HIDDEN = "(hidden)"
 _TEXTS = ("last_error", "traceback", "log")
+
+
+@dataclass(frozen=True, slots=True)
+class ShownCharge:
+    """A call's `key` and `cost` under the limit named `limit`. Either is None if the limit has no such function.
+
+    A key that may be secret is "(hidden)". With `argsrepr` or `kwargsrepr`, the cost is None too.
+    """
+
+    limit: str
+    key: str | None
+    cost: float | None
+
+    def text(self) -> str:
+        """Describe it for an operator."""
+        parts = [] if self.key is None else [f"key {quoted_key(self.key)}"]
+        if self.cost is not None:
+            parts.append(f"cost {self.cost:,.15g}")
+        return f"{self.limit}: {', '.join(parts) or _HIDDEN}"
+
+
+def quoted_key(key: str) -> str:
+    """Quote the key of a `ShownCharge`. A backtick is escaped, so that no part of it is shown as a command."""
+    return key if key == _HIDDEN else repr(key).replace("`", r"\x60")
 
 
 def for_display(document: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -36,6 +64,9 @@ def for_display(document: Mapping[str, Any]) -> Mapping[str, Any]:
             shown[field] = _HIDDEN
     if isinstance(document.get("set_aside"), list):
         shown["set_aside"] = [_entry(entry, secrets, hidden=hidden) for entry in document["set_aside"]]
+    if effect.charges:
+        shown = {name: value for name, value in shown.items() if name not in {LIMIT_KEYS, LINE}}
+        shown[CHARGES] = list(map(asdict, charges_for_display(effect)))
     shown |= _undo_fields(document, secrets, hidden=hidden)
     for field in document.keys() & {"run", "history"}:
         shown[field] = redact_value(document[field])
@@ -69,6 +100,26 @@ def call_for_display(effect: StoredEffect) -> dict[str, Any]:
     if effect.has_origin or effect.is_match:
         call |= _with_events_first(args, call.get("kwargs"))
     return without_secrets(call)
+
+
+def charges_for_display(effect: StoredEffect) -> list[ShownCharge]:
+    """Return a call's keys and costs. They come from its arguments, so they are hidden where those are."""
+    is_hidden = hides_arguments(effect) or (effect.is_task and not effect.has_message)
+    shown = []
+    for limit, key, cost in effect.charges:
+        text = None if key is None else _HIDDEN if is_hidden else _key_text(effect, key.text)
+        shown.append(ShownCharge(limit.removeprefix(SHARED), text, None if is_hidden else cost))
+    return shown
+
+
+def _key_text(effect: StoredEffect, key: str) -> str:
+    """A key may be any part of a secret argument, so a call with one shows only a key that its other arguments do."""
+    stored = read_message(effect.message)
+    given, visible = ([call.get("args"), call.get("kwargs")] for call in (stored, without_secrets(stored)))
+    is_visible = json_text(key)[1:-1].casefold() in json_text(visible).casefold()
+    if json_text(given) != json_text(visible) and not is_visible:
+        return _HIDDEN
+    return redact_text(key, hidden_in_task(effect))
 
 
 def _with_events_first(args: object, kwargs: object) -> dict[str, object]:

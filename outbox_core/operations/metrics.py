@@ -80,7 +80,7 @@ GAUGES = (
     Gauge(
         "outbox_oldest_due_seconds",
         "oldest_due",
-        "Seconds that the tenant's oldest due call has been waiting to run.",
+        "Seconds that the tenant's oldest due call has been waiting to run, if no key keeps it parked.",
         ("tenant",),
         lambda overview: _ages(overview.oldest_due),
     ),

@@ -8,16 +8,17 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.ids import effect_label
 from outbox_core.common.payload import stored_time
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue, is_separate, limiter_key
+from outbox_core.engine.model.stored_queues import broker_queue, is_parked, is_separate
 from outbox_core.engine.model.workers import default_queue
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.check_results import MAX_LISTED, CheckResult
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.history import span
-from outbox_core.operations.explain.obstacles import Fault, Unhindered, limit_use, obstacles
+from outbox_core.operations.explain.limits import limit_use
+from outbox_core.operations.explain.obstacles import Fault, Unhindered, obstacles
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Collection, Iterator, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.feature_runtime import Runtime
@@ -46,6 +47,7 @@ class OverdueCalls:
 
     A wait that cannot end by itself is an error, and one for busy workers is a warning. A backlog behind a limit is
     intended, so it is only mentioned. Paused calls, batches that are filling and backfills are not overdue.
+    A parked call is overdue only if its line is.
     """
 
     def __init__(self, store: Store, runtime: Runtime, effects: OverdueEffects) -> None:
@@ -57,7 +59,7 @@ class OverdueCalls:
 
     def result(self) -> CheckResult | None:
         """Return a result if any call has waited for long."""
-        waits = [*map(self._in_queue, self._next_calls()), *self._behind_failed_calls()]
+        waits = [*self._in_queues(), *self._behind_failed_calls()]
         if not waits:
             return None
         waits.sort(key=lambda wait: (_STATUSES.index(wait.status), -wait.length))
@@ -66,14 +68,24 @@ class OverdueCalls:
         fixes = dict.fromkeys(wait.fix for wait in listed if wait.fix)
         return CheckResult(listed[0].status, "; ".join(wait.text for wait in listed) + more, "; ".join(fixes))
 
-    def _next_calls(self) -> Iterator[StoredEffect]:
+    def _in_queues(self) -> Iterator[_Wait]:
         paused = {pause.scope.tenant_id for pause in self._pauses if pause.scope.kind is PauseKind.TENANT}
         tenants_by_queue = self._store.maintenance.due_queues(OVERDUE_AFTER.total_seconds(), with_default=True)
         for queue in sorted(tenants_by_queue, key=is_separate)[:_MAX_QUEUES]:
             tenants = [tenant for tenant in tenants_by_queue[queue] if tenant not in paused][:_MAX_TENANTS]
             found = filter(None, (self._effects.next_in(queue, tenant) for tenant in tenants))
-            if oldest := max(filter(self._may_run, found), key=self._waited, default=None):
-                yield oldest
+            oldest = max(filter(self._may_run, found), key=self._waited, default=None)
+            if is_parked(queue) and (first := self._first_of_overdue_line(queue, paused)):
+                yield self._in_queue(first)
+            elif oldest and is_parked(queue):
+                yield self._intended(oldest)
+            elif oldest:
+                yield self._in_queue(oldest)
+
+    def _first_of_overdue_line(self, queue: str, paused: Collection[str]) -> StoredEffect | None:
+        lines = self._store.limited_calls.due_lines(queue, self._effects.until, _MAX_TENANTS, paused)
+        found = filter(None, (self._effects.read(line.call) for line in lines))
+        return next(filter(self._may_run, found), None)
 
     def _context(self, effect: StoredEffect) -> ExplainContext:
         if effect.tenant_id not in self._contexts:
@@ -96,16 +108,22 @@ class OverdueCalls:
         filling_s = max((batches[effect.name][1] for batches in declared if effect.name in batches), default=0)
         return self._waited(effect) >= OVERDUE_AFTER + timedelta(seconds=filling_s)
 
+    def _due_text(self, effect: StoredEffect) -> str:
+        queue = broker_queue(effect.queue) or default_queue(self._context(effect).workers or ())
+        return f"a call of {effect.name or effect.kind} in queue {queue} has been due for {span(self._waited(effect))}"
+
+    def _intended(self, effect: StoredEffect) -> _Wait:
+        return _Wait("ok", self._waited(effect), f"{self._due_text(effect)}, as its limit requires")
+
     def _in_queue(self, effect: StoredEffect) -> _Wait:
         context = self._context(effect)
         waited = self._waited(effect)
-        queue = broker_queue(effect.queue) or default_queue(context.workers or ())
-        text = f"a call of {effect.name or effect.kind} in queue {queue} has been due for {span(waited)}"
+        text = self._due_text(effect)
         reasons = [reason for reason in obstacles(context, effect) if not isinstance(reason, Unhindered)]
         if faults := [reason for reason in reasons if isinstance(reason, Fault)]:
             return _Wait("error", waited, text, _about(effect, faults))
         if _waits_for_limit(context, effect, has_free_process=not reasons):
-            return _Wait("ok", waited, f"{text}, as its limit requires")
+            return self._intended(effect)
         return _Wait("warning", waited, text, _about(effect, reasons or [_BEHIND]))
 
     def _behind_failed_calls(self) -> Iterator[_Wait]:
@@ -125,13 +143,12 @@ def _about(effect: StoredEffect, reasons: Sequence[str]) -> str:
 
 def _waits_for_limit(context: ExplainContext, effect: StoredEffect, *, has_free_process: bool) -> bool:
     """A limit can be free for a moment between two calls. It is still the cause if calls start and processes idle."""
-    name = limiter_key(effect.queue)
-    limit = context.limit_of(name) if name else None
-    if limit is None:
-        return False
-    limiter = limit.limiter
-    has_started_calls = bool(limiter.queue) and limiter.now - limiter.granted_at < OVERDUE_AFTER
-    return bool(limit_use(context, limit) or (limiter.limits and has_started_calls and has_free_process))
+    for limit in context.limits_of(effect):
+        limiter = limit.limiter
+        has_started_calls = bool(limiter.queue) and limiter.now - limiter.granted_at < OVERDUE_AFTER
+        if limit_use(context, limit) or (limiter.limits and has_started_calls and has_free_process):
+            return True
+    return False
 
 
 def overdue_events(overview: Overview) -> CheckResult | None:

@@ -218,7 +218,7 @@ def test_a_worker_forgets_the_waits_that_it_has_noted():
     known.note_filling("queue", "acme", now, 30)
     known.note_unknown("queue", now)
     known.update(Controls(), now - HOUR)
-    assert not known.is_closed(quota, "acme")
+    assert not known.is_closed(quota)
     assert not known.is_filling("queue", "acme")
     assert not known.is_unknown("queue")
 

@@ -51,5 +51,11 @@ class FutureTimes(Protocol):
         many more calls.
         """
 
+    def wake_lines(self, now: datetime) -> int:
+        """Make all lines of parked calls due, and return how many have changed.
+
+        A line's time cannot be told from a long wait for its key, so call this only if the clock has gone back.
+        """
+
     def sample_schedules(self) -> Sequence[Mapping[str, Any]]:
         """Return some schedules of each kind. They include the last ones by id, which a correction reaches last."""

@@ -15,6 +15,7 @@ from outbox_core.common.ids import is_id, task_key
 from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
 from outbox_core.engine.keys.named import Named, read_named
 from outbox_core.engine.keys.staged import EVENTS_KEY, UNMERGED, StagedKey
+from outbox_core.engine.limits.charges import Charges, read_charges
 from outbox_core.engine.model.causes import CAUSE, SOURCE
 from outbox_core.engine.model.deadlines import DEADLINE_AT, Deadline, stored_deadline
 from outbox_core.engine.model.effect import LAUNCH, SUSPECT_ATTEMPTS, TASK, FirstCall, Origin
@@ -219,6 +220,11 @@ class StoredEffect:
     def message(self) -> str:
         """A task's arguments and options, as JSON."""
         return stored_text(self.document, "message")
+
+    @property
+    def charges(self) -> Charges:
+        """Its keys and costs under its limits."""
+        return read_charges(self.document)
 
     @property
     def is_erased(self) -> bool:

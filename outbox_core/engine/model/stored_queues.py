@@ -66,6 +66,11 @@ def is_parked(queue: str) -> bool:
     return PARKED in queue
 
 
+def is_keyed(queue: str) -> bool:
+    """Return whether a stored queue has the calls with several limits, a key or a cost."""
+    return _KEYED in queue
+
+
 def unkeyed_queue(queue: str) -> str:
     """Return the form of a stored queue that release 0.6.0 claims from."""
     return unparked_queue(queue).replace(_KEYED, "", 1)

@@ -9,11 +9,12 @@ from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.outcomes import LONGEST_PASS_OVER, PASSED_OVER, THIS_WORKER, TransitionValues
 from outbox_core.engine.model.states import PAUSE_DUE, State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import limited_queue, unlimited_queue
+from outbox_core.engine.model.stored_queues import is_separate, limited_queue, unlimited_queue
 from outbox_core.engine.pauses.effects_mongo import unrunnable_filter
 from outbox_core.engine.store.announcing import Announcing
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.polling import Polling, in_queues
+from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.transitions_codec import DUE, LAST_DATE, edge_update
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.mongo.abandoned import abort_abandoned
@@ -61,12 +62,13 @@ class WorkFinder:
     def set_aside(self, calls: Unrunnable, limit: int) -> int:
         """Move up to `limit` calls that the worker cannot run out of the way of its claims. Return the count.
 
-        If a pause applies, the due calls are paused. If the worker lacks the task, its pending calls, due or not, are
-        moved to a separate stored queue for that task.
+        If a pause applies, the due calls are paused, including the parked ones. If the worker lacks the task, its
+        pending calls, due or not, are moved to a separate stored queue for that task.
         """
         query = {
             "tenant_id": {"$gt": ""},
             **unrunnable_filter(calls),
+            "queue": one_queue(calls.queue, "", with_parked=is_separate(calls.queue)),
             "state": _PENDING,
             **(DUE if calls.pause else {}),
         }

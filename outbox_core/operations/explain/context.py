@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.payload import stored_text
+from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue, limiter_key
@@ -36,12 +37,19 @@ _MAX_ENTRIES = 100
 
 
 class AppliedLimit(NamedTuple):
-    """The limit of a task or bot, as it applies to one tenant."""
+    """One of the limits of a task or bot, with the limiter of one call's tenant and key."""
 
-    name: str
-    is_shared: bool
+    quota: Quota
+    """The limit without its overrides."""
     limiter: Limiter
-    held_by: str = ""
+    controls: Controls
+    tenant_id: str
+    digest: str = ""
+
+    @property
+    def held_by(self) -> str:
+        """Who has made its longest hold."""
+        return self.controls.hold(self.quota, self.tenant_id, self.digest).by
 
 
 class ExplainContext:
@@ -166,29 +174,38 @@ class ExplainContext:
             if holder.state == State.FAILED:
                 return f"the failed call {holder.effect_id} holds the key until it is retried or cancelled"
             return f"{holder.effect_id} holds the key and is {holder.state}"
-        bot_id = limiter_key(effect.queue) if effect.state == State.PENDING else ""
-        limit = self.limit_of(bot_id) if bot_id else None
-        if limit is None:
-            return ""
-        limiter = limit.limiter
-        text = f"{f'sharing the limit {limit.name},' if limit.is_shared else 'limited to'} {limiter.limits}"
-        if limiter.held_until > limiter.now:
-            return f"{text}; that is held until {moment(limiter.held_until)} by {limit.held_by}"
-        return f"{text}; the last start was at {moment(limiter.granted_at)}"
+        limits = self.limits_of(effect) if effect.state == State.PENDING else ()
+        return "; ".join(map(_last_use, limits))
 
-    def limit_of(self, bot_id: str) -> AppliedLimit | None:
-        """Return the limit of a task or bot. If no worker has reported one, it is the one that was last used."""
-        if self.deployment is not None:
-            quota = declared_quotas(self.own_quotas, self.workers or ()).get(bot_id, (Quota(bot_id),))[0]
-            controls = self.deployment.limiters.controls()
-            if controls.restricts(quota):
-                tenant_id = self.store.tenant_id
-                hold = controls.hold(quota, tenant_id)
-                limiter = self.deployment.limiters.read(quota.limiter_key(tenant_id))
-                limiter = limiter.current(controls.applied(quota, tenant_id), hold)
-                return AppliedLimit(quota.name, quota.is_shared, limiter, hold.by)
-        last = self.store.effects.limiter(bot_id)
-        return None if last is None else AppliedLimit(bot_id, is_shared=False, limiter=last)
+    @cached_property
+    def quotas(self) -> Mapping[str, tuple[Quota, ...]]:
+        """The limits of each task and bot, as the workers or else this process have them."""
+        return declared_quotas(self.own_quotas, self.workers or ())
+
+    def limits_of(self, effect: StoredEffect) -> list[AppliedLimit]:
+        """Return the limits of an effect. If no worker has reported any, return the one that was last used."""
+        name = limiter_key(effect.queue)
+        if not name:
+            return []
+        if self.deployment is not None and (found := self._declared_limits(self.deployment, effect, name)):
+            return found
+        last = self.store.effects.limiter(name)
+        return [] if last is None else [AppliedLimit(Quota(name), last, Controls(), effect.tenant_id)]
+
+    def _declared_limits(self, deployment: Store, effect: StoredEffect, name: str) -> list[AppliedLimit]:
+        tenant_id = effect.tenant_id
+        found = []
+        for quota in self.quotas.get(name) or (Quota(name),):
+            digest = quota.digest_in(effect.charges)
+            key = quota.limiter_key(tenant_id, digest)
+            controls = deployment.limiters.controls_of({quota.key, key})
+            hold = controls.hold(quota, tenant_id, digest)
+            applied = controls.applied(quota, tenant_id, digest)
+            lacks_key = quota.per_key and not digest
+            if (quota.limits or applied.limits or hold.until > self.now) and not lacks_key:
+                limiter = deployment.limiters.read(key).current(applied, hold)
+                found.append(AppliedLimit(quota, limiter, controls, tenant_id, digest))
+        return found
 
     def tenant_paused(self) -> str:
         """Describe the tenant's pause, or return "" if there is none."""
@@ -223,3 +240,11 @@ class ExplainContext:
                 what = f"{kind} {pause.scope.name or pause.scope.tenant_id}"
                 return f"{what} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"
         return ""
+
+
+def _last_use(limit: AppliedLimit) -> str:
+    limiter = limit.limiter
+    text = f"{f'sharing the limit {limit.quota.name},' if limit.quota.is_shared else 'limited to'} {limiter.limits}"
+    if limiter.held_until > limiter.now:
+        return f"{text}; that is held until {moment(limiter.held_until)} by {limit.held_by}"
+    return f"{text}; the last start was at {moment(limiter.granted_at)}"

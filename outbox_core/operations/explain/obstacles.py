@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import re
-from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.admin.write_refusals import advice_on_workers
 from outbox_core.common.ids import LIBRARY_PREFIXES, split_key
-from outbox_core.engine.limits.limiters import TENANT_LIMIT
-from outbox_core.engine.limits.quotas import capacity_of
 from outbox_core.engine.model.effect import PROJECTION
 from outbox_core.engine.model.flow import LAUNCH_KEYS
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue, limiter_key, queue_label
+from outbox_core.engine.model.stored_queues import broker_queue, queue_label
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.explain.history import STAGED_WAIT, moment, span
+from outbox_core.operations.explain.limits import MAX_AHEAD, ahead_text, limit_waits, listed
 from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import task_state
@@ -23,15 +20,10 @@ from outbox_core.tasks.states import task_state
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from outbox_core.engine.limits.limiters import Limiter
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
-    from outbox_core.operations.explain.context import AppliedLimit, ExplainContext
+    from outbox_core.operations.explain.context import ExplainContext
 
-_MAX_AHEAD = 1_000
-_MAX_LISTED = 5
-_LONGEST_WAIT_S = 3_650 * 86_400
-_CONCURRENCY = re.compile(r"concurrency=(\d{1,9})")
 _UNLISTED = "workers of an earlier release, or without the privilege to report, are not listed"
 
 
@@ -60,7 +52,7 @@ def obstacles(context: ExplainContext, effect: StoredEffect) -> list[str]:
     due = effect.not_before
     is_due = state == State.PENDING and due is not None and due <= context.now
     if is_due and not found:
-        found += _limits(context, effect)
+        found += limit_waits(context, effect)
     if (is_due or context.workers) and (missing := _missing_worker(context, effect)):
         found.append(Fault(missing))
     if is_due and not found:
@@ -95,57 +87,6 @@ def _ordering(context: ExplainContext, effect: StoredEffect) -> str:
     return f"{key} is held by task {task_id}, which is {task_state(holder, context.now)} and must finish first"
 
 
-def _limits(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
-    effects = context.store.effects
-    name = limiter_key(effect.queue)
-    limit = context.limit_of(name) if name else None
-    if limit is not None and (use := limit_use(context, limit)):
-        yield _limit_text(context, effect, limit, use)
-    slots = effects.limiter(TENANT_LIMIT)
-    if slots is not None and (holders := _holders_if_full(context, slots)):
-        yield f"all slots of its tenant are in use by {holders}; wait, or raise OUTBOX_TENANT_SLOTS"
-
-
-def _limit_text(context: ExplainContext, effect: StoredEffect, limit: AppliedLimit, use: str) -> str:
-    limiter = limit.limiter
-    count = _count_ahead(context, effect)
-    wait_s = limiter.wait_s
-    if limiter.rate:
-        saved = capacity_of(limiter.rate, limiter.burst) - limiter.owed_now
-        wait_s = max(wait_s, (count + 1 - saved) / limiter.rate)
-    start = "when a call ends" if count == 0 else "after those"
-    if wait_s > 0:
-        start = f"at {moment(limiter.now + timedelta(seconds=min(wait_s, _LONGEST_WAIT_S)))} at the earliest"
-    subject = f"it shares the limit {limit.name}," if limit.is_shared else "it is limited to"
-    remedy = f"`outbox limits {'release' if limiter.held_until > limiter.now else 'set'} {limit.name}` changes that"
-    return f"{subject} {limiter.limits}, {use}; {_ahead_text(count)}; it may start {start}; {remedy}"
-
-
-def limit_use(context: ExplainContext, limit: AppliedLimit) -> str:
-    """Describe how a limit is used up, or return "" if it is not."""
-    limiter = limit.limiter
-    if limiter.held_until > limiter.now:
-        return f"held until {moment(limiter.held_until)} by {limit.held_by}"
-    if holders := _holders_if_full(context, limiter):
-        return f"in use by {holders}"
-    return f"and the next start is in {span(timedelta(seconds=limiter.wait_s))}" if limiter.owed_now else ""
-
-
-def _holders_if_full(context: ExplainContext, limiter: Limiter) -> str:
-    """Name the tasks that hold a limiter's permits, if none is free. Those of other tenants are only counted."""
-    concurrency = _CONCURRENCY.search(limiter.limits)
-    if concurrency is None or context.deployment is None:
-        return ""
-    rows = {row["_id"]: row for row in context.deployment.limiters.permitted(limiter)}
-    held = [one.effect_id for one in limiter.permits if not one.has_ended(rows.get(one.effect_id), limiter.now)]
-    if len(held) < int(concurrency[1]):
-        return ""
-    own = [key for key in held if split_key(key)[0] == context.store.tenant_id]
-    names = [key.rpartition("|#task|")[2] for key in own]
-    others = [f"{len(held) - len(own)} of other tenants"] if len(own) < len(held) else []
-    return " and ".join(filter(None, [_listed(names), *others]))
-
-
 def _missing_worker(context: ExplainContext, effect: StoredEffect) -> str:
     """Describe the lack of a live worker that consumes the task's queue and knows its name."""
     if context.workers is None or context.deployment is None:
@@ -162,7 +103,7 @@ def _missing_worker(context: ExplainContext, effect: StoredEffect) -> str:
         return advice_on_workers(probe, start, problem=f"no worker is running: {last.name} {ago} ({_UNLISTED})")
     consumers = [worker for worker in live if worker.consumes(queue)]
     if not consumers:
-        consumed = _listed(name for worker in live for name in worker.queues)
+        consumed = listed(name for worker in live for name in worker.queues)
         others = f"they consume {consumed}" if consumed else "each is shutting down or has no queue"
         which = f"its queue {queue}" if queue else f"the default queue, {live[0].default_queue}"
         return advice_on_workers(probe, start, problem=f"no live worker consumes {which}; {others}")
@@ -181,7 +122,7 @@ def _able(workers: Iterable[Worker], effect: StoredEffect) -> list[Worker]:
 
 
 def _unknown_name(name: str, live: Sequence[Worker]) -> str:
-    if elsewhere := _listed(worker.name for worker in live if name in worker.tasks):
+    if elsewhere := listed(worker.name for worker in live if name in worker.tasks):
         return f"no worker of its queue has the durable task {name}; add the queue to {elsewhere}, or deploy the task"
     near = similar_names(name, {task for worker in live for task in worker.tasks})
     suggestion = f" (did you mean {near[0]}?)" if near else ""
@@ -191,7 +132,7 @@ def _unknown_name(name: str, live: Sequence[Worker]) -> str:
 
 def _turn(context: ExplainContext, effect: StoredEffect) -> str:
     """Describe the wait of a due task that nothing else holds back."""
-    ahead = _ahead_text(_count_ahead(context, effect))
+    ahead = ahead_text(_count_ahead(context, effect))
     if context.workers is None:
         queue = queue_label(effect.queue, context.only_default_queue)
         denied = "; to see the workers, run `outbox schema --roles`" if context.deployment else ""
@@ -199,7 +140,7 @@ def _turn(context: ExplainContext, effect: StoredEffect) -> str:
     able = _able(context.workers, effect)
     if able and all(worker.running >= worker.concurrency for worker in able):
         processes = sum(worker.concurrency for worker in able)
-        names = _listed(worker.name for worker in able)
+        names = listed(worker.name for worker in able)
         busy = f"the only process of {names} is" if processes == 1 else f"all {processes} processes of {names} are"
         return f"{busy} busy; {ahead}; wait, add a worker or raise --concurrency"
     return Unhindered(f"a worker should take it shortly; {ahead}")
@@ -207,18 +148,5 @@ def _turn(context: ExplainContext, effect: StoredEffect) -> str:
 
 def _count_ahead(context: ExplainContext, effect: StoredEffect) -> int:
     """Count within the tenant, because tenants take turns."""
-    line = context.store.effects.next_in_queue(effect.queue, _MAX_AHEAD, context.only_default_queue)
+    line = context.store.effects.next_in_queue(effect.queue, MAX_AHEAD, context.only_default_queue)
     return line.index(effect.effect_id) if effect.effect_id in line else len(line)
-
-
-def _ahead_text(count: int) -> str:
-    if not count:
-        return "it is its tenant's next task"
-    amount = f"at least {count:,}" if count == _MAX_AHEAD else str(count)
-    return f"{amount} of its tenant's tasks {'is' if count == 1 else 'are'} ahead of it"
-
-
-def _listed(names: Iterable[str]) -> str:
-    distinct = sorted(set(names))
-    more = f" and {len(distinct) - _MAX_LISTED} more" if len(distinct) > _MAX_LISTED else ""
-    return ", ".join(distinct[:_MAX_LISTED]) + more

@@ -11,7 +11,7 @@ from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.states import State
 from outbox_core.operations.explain import explain_stored
 from outbox_core.operations.explain.context import ExplainContext
-from outbox_core.operations.masking import call_for_display
+from outbox_core.operations.masking import ShownCharge, call_for_display, charges_for_display
 from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import call_text, error_text, stored_task
@@ -44,6 +44,8 @@ class TaskDetail:
     `skipped_wait` is a wait to which a run without `strict` did not return. `patches` has the answers of `patched`.
 
     `undos` are in the order in which they run, and `undo_status` is one sentence about them.
+
+    `limits` has its key and its cost under each limit that has a function for them.
     """
 
     task: StoredTask
@@ -60,6 +62,7 @@ class TaskDetail:
     patches: Mapping[str, bool] = field(default_factory=dict)
     undos: Sequence[UndoSummary] = ()
     undo_status: str = ""
+    limits: Sequence[ShownCharge] = ()
 
 
 def task_detail(
@@ -95,6 +98,7 @@ def task_detail(
         patches=explanation.patches,
         undos=undos,
         undo_status=undo_status(effect, undos),
+        limits=charges_for_display(effect),
     )
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 from outbox_core.common.ids import ALL_TENANTS, TASKS, join_key
 from outbox_core.common.payload import stored_time
 from outbox_core.engine.limits.limiters import RESERVED_FOR
-from outbox_core.engine.limits.limiters_codec import LIMITERS
+from outbox_core.engine.limits.limiters_codec import IDLE_AT, LIMITERS
 from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE, Timed
@@ -107,7 +107,8 @@ class MongoFutureTimes:
     def _correct_limits(self, now: datetime) -> int:
         """Let the rates cover their starts from now on, and end the holds that were over before the clock went back.
 
-        A hold that was still in force keeps its end, because that may be a time which the task has given.
+        A hold that was still in force keeps its end, because that may be a time which the task has given. Tickets are
+        removed, because the calls that still wait write them again.
         """
         future = _future(now)
         was_over = {"$and": [{"$gt": ["$held_at", now + CLOCK_TOLERANCE]}, {"$lte": ["$held_until", "$granted_at"]}]}
@@ -118,8 +119,19 @@ class MongoFutureTimes:
             "granted_at": NOW,
             "held_until": {"$cond": [was_over, "$$REMOVE", "$held_until"]},
             "permits": {"$map": {"input": permits, "in": permit}},
+            "tickets": "$$REMOVE",
+            IDLE_AT: {"$cond": [f"${IDLE_AT}", NOW, "$$REMOVE"]},
         }
         return self._set(LIMITERS, {"granted_at": future}, fields)
+
+    def wake_lines(self, now: datetime) -> int:
+        is_ahead = [{"wake_at": {"$gt": now}}, {"parked_at": _future(now)}]
+        fields = {
+            "wake_at": {"$min": ["$wake_at", now]},
+            "parked_at": {"$min": ["$parked_at", NOW]},
+            "version": {"$sum": ["$version", 1]},
+        }
+        return self._set(LIMITERS, {"of_queue": {"$gt": ""}, "$or": is_ahead}, fields)
 
     def _correct_leases(self, now: datetime) -> int:
         """Let each lease last as long from now as it did from its last write. A release restores `due_at`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import asdict
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import pymongo
 from bson import MinKey
@@ -16,6 +16,7 @@ from outbox_core.admin.dead_letters import LetterKind
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import EVENTS_KEY
+from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
 from outbox_core.engine.limits.limiters_mongo import MongoLimiters
 from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.engine.model.states import LIVE, State
@@ -27,6 +28,7 @@ from outbox_core.engine.store.polling import SCHEDULES
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW, before_now
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.store import DueLine, QueueDemand
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.codec.metrics import (
@@ -45,6 +47,7 @@ from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
+from outbox_core.stores.mongo.limited_calls import MongoLimitedCalls
 from outbox_core.stores.mongo.schema import pending_steps
 from outbox_core.stores.mongo.task_counts import TaskCounter
 from outbox_core.stores.mongo.task_data.erasing import forget_failures
@@ -81,17 +84,8 @@ _MAX_READ = 20_000
 _POSITIONS_PER_READ = 1_000
 """Maximum number of log positions looked up per command."""
 
+_MAX_LINES = 200
 _INDEXES = [(state, index) for state, index in STATE_INDEX.items() if state is not State.DONE]
-
-
-class Demand(NamedTuple):
-    """A tenant's effects in a stored queue. The first has been due `since` then."""
-
-    queue: str
-    tenant_id: str
-    running: int
-    due: int
-    since: datetime
 
 
 class MongoMetricsStore:
@@ -177,7 +171,8 @@ class MongoMetricsStore:
             pauses = list(self._of(PAUSES).find({"lifted_at": None}, wanted))
         paused = paused_tenants(pauses)
         with translated(), pymongo.timeout(_READ_S):
-            oldest_due, due_tenants = self._due(top, paused) if backlog else ({}, 0)
+            parked = MongoLimitedCalls(self._database).parked_queues() if backlog else []
+            oldest_due, due_tenants = self._due(top, paused, parked) if backlog else ({}, 0)
             undrained, oldest_undrained = self._undrained(paused)
             consumers = self._consumers()
             dead = list(self._dead())
@@ -185,7 +180,7 @@ class MongoMetricsStore:
             now = server_now(self._database)
             overview = Overview(
                 now=now,
-                due=first_of(self._due_by_queue(now, paused).items(), top, REST) if backlog else {},
+                due=first_of(self._due_by_queue(now, paused, parked).items(), top, REST) if backlog else {},
                 rows=self._effect_counts(top) if backlog else {},
                 oldest_due=oldest_due,
                 due_tenants=due_tenants,
@@ -219,16 +214,20 @@ class MongoMetricsStore:
                 counts[state.value, REST] = rest
         return counts
 
-    def _due(self, top: int, paused: Sequence[str]) -> tuple[dict[str, timedelta], int]:
+    def _due(self, top: int, paused: Sequence[str], parked: Sequence[str]) -> tuple[dict[str, timedelta], int]:
         """Return the longest waits by tenant and the number of tenants with due effects. Reads one key per tenant.
 
         Paused tenants are excluded after `$facet`. An earlier filter would become a scan predicate and force a read of
-        every key. That is needed only while deliveries wait for a held endpoint, because they are not overdue.
+        every key. That is needed only while calls are parked or deliveries wait for a held endpoint, because these are
+        not overdue. A parked call counts from when its line became due.
         """
         pending, claimed = (_first_due(state) for state in LIVE)
         options: dict[str, Any] = {}
-        if held := _held_endpoint_queues(self._database):
-            pending = _first_due_outside(held, server_now(self._database))
+        if left_out := [*parked, *_held_endpoint_queues(self._database)]:
+            now = server_now(self._database)
+            calls = MongoLimitedCalls(self._database)
+            lines = [line for queue in parked for line in calls.due_lines(queue, now, _MAX_LINES, paused)]
+            pending = [*_first_due_outside(left_out, now), *_first_of_lines(lines)]
             options["hint"] = "due"
         others = {"$match": {"_id": {"$nin": list(paused)}}}
         pipeline: list[dict[str, Any]] = [
@@ -248,13 +247,14 @@ class MongoMetricsStore:
         ages = {str(one["_id"]): timedelta(milliseconds=int(one["age"])) for one in found["first"]}
         return ages, sum(one["n"] for one in found["tenants"])
 
-    def _due_by_queue(self, now: datetime, paused: Sequence[str]) -> Counter[str]:
+    def _due_by_queue(self, now: datetime, paused: Sequence[str], parked: Sequence[str]) -> Counter[str]:
         query = {
             "tenant_id": {"$gt": "", "$nin": list(paused)},
             "state": {"$in": LIVE_STATES},
             "not_before": {"$lte": now},
         }
-        everywhere = {"queue": {"$gte": MinKey()}}  # Without a bound on its first field, the index is not searched.
+        # Without a bound on its first field, the index is not searched.
+        everywhere = {"queue": {"$gte": MinKey(), "$nin": list(parked)}}
         pipeline: list[dict[str, Any]] = [{"$match": {**everywhere, **query}}, {"$sortByCount": "$queue"}]
         found = self._of("trigger_effects").aggregate(pipeline, hint="queued")
         due: Counter[str] = Counter()
@@ -264,27 +264,33 @@ class MongoMetricsStore:
                 due[broker_queue(queue)] += one["count"]
         return due
 
-    def demand(self, now: datetime) -> list[Demand]:
-        """Count the busy processes and the due effects of each stored queue and tenant."""
+    def demand(self, now: datetime) -> list[QueueDemand]:
+        """Implement `DeploymentMetrics.demand`."""
         is_due = {"$lte": ["$not_before", now]}
         share = {"$divide": [1, {"$max": ["$batch_size", 1]}]}
         claimed = {"running": {"$sum": {"$cond": [is_due, 0, share]}}, "due": {"$sum": {"$cond": [is_due, 1, 0]}}}
+        parked = MongoLimitedCalls(self._database).parked_queues()
+        pending = {"queue": {"$nin": parked}, "not_before": {"$gte": FIRST_DATE, "$lte": now}}
         reads: list[tuple[str, State, dict[str, Any], dict[str, Any]]] = [
             ("due", State.CLAIMED, {"not_before": {"$gte": FIRST_DATE}}, claimed),
-            ("due", State.PENDING, {"not_before": {"$gte": FIRST_DATE, "$lte": now}}, {"due": {"$sum": 1}}),
+            ("due", State.PENDING, pending, {"due": {"$sum": 1}}),
             # Only a worker finds out which of these can take their ordering keys.
             ("key_changed", State.BLOCKED, {"key_changed": True, "not_before": {"$lte": now}}, {"due": {"$max": 1}}),
         ]
-        group = {"_id": {"queue": "$queue", "tenant_id": "$tenant_id"}, "since": {"$min": "$not_before"}}
         demands = []
         with translated(), pymongo.timeout(_READ_S):
             paused = set(paused_tenants(list(self._of(PAUSES).find({"lifted_at": None}))))
             for index, state, query, sums in reads:
-                pipeline = [{"$match": {"state": state.value, **query}}, {"$group": {**group, **sums}}]
+                by: dict[str, Any] = {"queue": "$queue", "tenant_id": "$tenant_id"}
+                if state is State.CLAIMED:  # The calls of a batch have no keys, and must stay in one group.
+                    by[CHARGES] = {"$cond": [f"${LIMIT_KEYS}", f"${CHARGES}", None]}
+                group = {"_id": by, "since": {"$min": "$not_before"}, **sums}
+                pipeline: list[dict[str, Any]] = [{"$match": {"state": state.value, **query}}, {"$group": group}]
                 for one in self._of("trigger_effects").aggregate(pipeline, hint=index):
                     queue, tenant_id = (stored_text(one["_id"], field) for field in ("queue", "tenant_id"))
+                    running = round(one.get("running", 0))
                     due = 0 if tenant_id in paused else one["due"]
-                    demands.append(Demand(queue, tenant_id, round(one.get("running", 0)), due, one["since"]))
+                    demands.append(QueueDemand(queue, tenant_id, running, due, one["since"], read_charges(one["_id"])))
         return demands
 
     def has_due_schedule(self, now: datetime) -> bool:
@@ -424,6 +430,12 @@ def _first_due_outside(queues: list[str], now: datetime) -> list[dict[str, Any]]
         {"$match": {**is_due, "tenant_id": {"$gt": ""}, "queue": {"$nin": queues}}},
         {"$group": {"_id": "$tenant_id", "due": {"$min": "$not_before"}}},
     ]
+
+
+def _first_of_lines(lines: Sequence[DueLine]) -> list[dict[str, Any]]:
+    """Return the stages that add the tenants of these lines."""
+    waits = [{"_id": line.call.tenant_id, "due": line.since} for line in lines]
+    return [{"$unionWith": {"pipeline": [{"$documents": {"$literal": waits}}]}}] if waits else []
 
 
 def _first_staged() -> list[dict[str, Any]]:

@@ -28,6 +28,7 @@ class OverdueEffects:
 
     def __init__(self, database: Database[dict[str, Any]], until: datetime) -> None:
         self._effects = database.get_collection(EFFECTS, codec_options=TOLERANT)
+        self.until = until
         self._overdue = {"not_before": {"$gte": FIRST_DATE, "$lte": until}}
 
     def next_in(self, queue: str, tenant_id: str) -> StoredEffect | None:
@@ -39,6 +40,10 @@ class OverdueEffects:
             "rank": {"$not": {"$gte": BACKFILL_RANK}},
         }
         return self._first(query, "queued")
+
+    def read(self, effect: StoredEffect) -> StoredEffect | None:
+        """Return the other fields of an effect, if it is overdue."""
+        return self._first({"_id": effect.effect_id, "tenant_id": effect.tenant_id}, "_id_")
 
     def first_blocked(self, tenants: int) -> list[StoredEffect]:
         """Return the oldest effect that waits for an ordering key, for up to this many tenants."""

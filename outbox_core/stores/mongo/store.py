@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.event_search import MongoEventSearch
     from outbox_core.stores.mongo.future_times import MongoFutureTimes
     from outbox_core.stores.mongo.group import MongoGroup
+    from outbox_core.stores.mongo.limited_calls import MongoLimitedCalls
     from outbox_core.stores.mongo.maintenance import MongoMaintenance
     from outbox_core.stores.mongo.metrics import MongoMetricsStore
     from outbox_core.stores.mongo.pause_changes import MongoPauses
@@ -188,6 +189,12 @@ class MongoStore:
         from outbox_core.stores.mongo.maintenance import MongoMaintenance
 
         return MongoMaintenance(self.database, self._limits)
+
+    @cached_property
+    def limited_calls(self) -> MongoLimitedCalls:
+        from outbox_core.stores.mongo.limited_calls import MongoLimitedCalls
+
+        return MongoLimitedCalls(self.database)
 
     @cached_property
     def future_times(self) -> MongoFutureTimes:

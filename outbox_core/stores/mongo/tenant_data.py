@@ -153,8 +153,9 @@ class MongoTenantData:
     def delete_mentions(self) -> None:
         own = {"$regex": of_tenant(self._tenant)}
         forget_failures(self._database, own)
-        with translated():
-            for field, entry in {"permits": {"effect_id": own}, "places": {"tenant": self._tenant}}.items():
+        entries = {"permits": {"effect_id": own}, "tickets": {"holder": own}, "places": {"tenant": self._tenant}}
+        with translated(), pymongo.timeout(SCAN_S):
+            for field, entry in entries.items():
                 self._database["limiters"].update_many({field: {"$elemMatch": entry}}, {"$pull": {field: entry}})
             self._database["limiters"].update_many({"last_tenant": self._tenant}, {"$unset": {"last_tenant": ""}})
 

@@ -47,6 +47,7 @@ class ClockSteps:
         self._schedules_after: str | None = None
         """During a pass over all schedules, the id of the last one that it has read."""
         self._needs_pass = False
+        self._lines_are_late = False
 
     def note_polled(self, *, tick_is_ahead: bool) -> None:
         """Compare the server's clock with this process's. The poll has just read it."""
@@ -58,6 +59,7 @@ class ClockSteps:
             self._correct_at = min(self._correct_at, now)
             self._repeat_until = now + _AFTERMATH_S
             self._needs_pass = True
+            self._lines_are_late = True
 
     @property
     def is_due(self) -> bool:
@@ -78,6 +80,9 @@ class ClockSteps:
                     return
                 with self._retried_later():
                     corrected[kind.value] = self._correct(kind, is_after_step=is_after_step)
+            self._lines_are_late |= corrected[Timed.LIMITS.value] > 0
+            with self._retried_later():
+                corrected["keys with parked calls"] = self._wake_lines()
             with self._retried_later():
                 self._plan_pass()
         with self._retried_later():
@@ -88,6 +93,13 @@ class ClockSteps:
     def _correct(self, kind: Timed, *, is_after_step: bool) -> int:
         now = self._store.maintenance.now()
         return self._store.future_times.correct(kind, now, now - _UNNOTICED if is_after_step else None)
+
+    def _wake_lines(self) -> int:
+        if not self._lines_are_late:
+            return 0
+        woken = self._store.future_times.wake_lines(self._store.maintenance.now())
+        self._lines_are_late = False
+        return woken
 
     @contextmanager
     def _retried_later(self) -> Iterator[None]:

@@ -105,7 +105,8 @@ def _check_consumers(store: Store, runtime: Runtime) -> None:
     """Raise an alarm for each named queue that has overdue effects and no worker. A process asks once a minute."""
     unconsumed = getattr(runtime.hints, "unconsumed", None)
     now = runtime.clock.monotonic()
-    overdue = _other_queues(runtime, store.maintenance.due_queues(_QUEUE_CHECK_S))
+    due = store.maintenance.due_queues(_QUEUE_CHECK_S)
+    overdue = _other_queues(runtime, store.limited_calls.needing_workers(due, _QUEUE_CHECK_S))
     if not (unconsumed and overdue and runtime.log_throttle.is_time(f"queue check {now // _QUEUE_CHECK_S}", now)):
         return
     unlisted = _without_listed_worker(store, overdue)

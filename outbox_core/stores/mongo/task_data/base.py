@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
+from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS
+from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.model.causes import SOURCE
 from outbox_core.engine.model.chunks import is_large, listed_chunks
 from outbox_core.engine.model.effect import STORE_CALLS
@@ -47,6 +49,9 @@ _DATA = (
     *PATH_FIELDS,
     "chunks",
     "review_at",
+    CHARGES,
+    LIMIT_KEYS,
+    LINE,
 )
 ERASE = {
     **dict.fromkeys(_DATA, "$$REMOVE"),

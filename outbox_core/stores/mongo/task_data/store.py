@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import moved_queue
+from outbox_core.engine.model.stored_queues import moved_queue, unparked_queue
+from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.task_data.base import DONE
@@ -26,13 +28,15 @@ class MongoTenantTasks(ErasingTasks, ExpiringTasks):
     def move(self, rows: Sequence[StoredEffect], queue: str, transaction: Transaction) -> int:
         by_queue = defaultdict(list)
         for row in rows:
-            by_queue[row.queue, row.is_match].append(row)
+            by_queue[unparked_queue(row.queue), row.is_match].append(row)
         moved = 0
         for (old, is_match), some in by_queue.items():
-            query = {**self._with_ids(some), "queue": old or None, "state": {"$nin": [State.CLAIMED.value, DONE]}}
-            update = {"$set": {"queue": moved_queue(old, queue) or None}}
+            in_old = one_queue(old, "", with_parked=True)
+            query = {**self._with_ids(some), "queue": in_old, "state": {"$nin": [State.CLAIMED.value, DONE]}}
+            fields = {"queue": moved_queue(old, queue) or None}
             if is_match:
-                update["$set"]["moved_to"] = queue
+                fields["moved_to"] = queue
+            update = {"$set": fields, "$unset": {LINE: ""}}  # A line belongs to one stored queue.
             with translated():
                 moved += self._effects.update_many(
                     query, update, hint=BY_ID, session=transaction.session
