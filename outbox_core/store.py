@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.admin.effects import AdministeredEffects
+    from outbox_core.admin.limit_store import LimitAdmin
     from outbox_core.admin.operator_request import OperatorRequest
     from outbox_core.admin.pause_store import PauseStore
     from outbox_core.admin.workflow_reads import WorkflowReads
@@ -148,6 +149,10 @@ class Store(EngineStore, Protocol):
     @property
     def all_tenants(self) -> SubscriptionStore:
         """The subscriptions under the tenant ALL_TENANTS. Change the declared ones only through `declarations`."""
+
+    @property
+    def limit_admin(self) -> LimitAdmin:
+        """The reads and writes of the operators of limits."""
 
     @property
     def limited_calls(self) -> LimitedCalls:

@@ -9,10 +9,9 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import split_key
-from outbox_core.engine.limits.charges import Key, cost_of
+from outbox_core.engine.limits.charges import Key, charge_for, cost_of
 from outbox_core.engine.limits.limiters import TENANT_LIMIT
 from outbox_core.engine.limits.quotas import SHARED, capacity_of, control_keys
-from outbox_core.engine.model.stored_queues import limiter_key
 from outbox_core.engine.model.workers import default_queue
 from outbox_core.operations.explain.history import moment, span
 from outbox_core.operations.limits.reading import OF_TASK
@@ -107,22 +106,23 @@ def _remedy(context: ExplainContext, effect: StoredEffect, limit: AppliedLimit, 
         verb = "release"
         scopes = [max(scopes, key=lambda scope: limit.controls.hold(quota, *scope).until)]
     tenant_id, digest = scopes[-1]
-    words = ["outbox", "limits", verb, _name_in_commands(context, effect, limit)]
+    words = ["outbox", "limits", verb, _name_in_commands(context, limit)]
     if tenant_id:
         words += ["--tenant", tenant_id]
     if not digest:
         return f"`{shlex.join(words)}` changes that"
     if _can_be_typed(key, digest):
         return f"`{shlex.join([*words, '--key', key])}` changes that"
-    return f"`{shlex.join(words)} --key` with the whole key, which cannot be shown here, changes that"
+    if charge_for(effect.charges, quota.key).key == Key(key, digest):
+        return f"`{shlex.join([*words, '--key-digest', digest])}` changes that"
+    return f"`{shlex.join(words)} --key KEY`, with the hidden key, changes that"  # A digest reveals a short secret.
 
 
-def _name_in_commands(context: ExplainContext, effect: StoredEffect, limit: AppliedLimit) -> str:
-    """A task's own limit needs a prefix if its name could also mean another."""
+def _name_in_commands(context: ExplainContext, limit: AppliedLimit) -> str:
+    """A task's own limit needs a prefix if a `Limit` has the same name."""
     quota = limit.quota
-    has_several = len(context.quotas.get(limiter_key(effect.queue), ())) > 1
     has_namesake = any(one.key == SHARED + quota.name for quotas in context.quotas.values() for one in quotas)
-    return OF_TASK + quota.name if not quota.is_shared and (has_several or has_namesake) else quota.name
+    return OF_TASK + quota.name if not quota.is_shared and has_namesake else quota.name
 
 
 def _can_be_typed(key: str, digest: str) -> bool:

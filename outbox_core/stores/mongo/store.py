@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.event_search import MongoEventSearch
     from outbox_core.stores.mongo.future_times import MongoFutureTimes
     from outbox_core.stores.mongo.group import MongoGroup
+    from outbox_core.stores.mongo.limit_admin import MongoLimitAdmin
     from outbox_core.stores.mongo.limited_calls import MongoLimitedCalls
     from outbox_core.stores.mongo.maintenance import MongoMaintenance
     from outbox_core.stores.mongo.metrics import MongoMetricsStore
@@ -189,6 +190,12 @@ class MongoStore:
         from outbox_core.stores.mongo.maintenance import MongoMaintenance
 
         return MongoMaintenance(self.database, self._limits)
+
+    @cached_property
+    def limit_admin(self) -> MongoLimitAdmin:
+        from outbox_core.stores.mongo.limit_admin import MongoLimitAdmin
+
+        return MongoLimitAdmin(self.database)
 
     @cached_property
     def limited_calls(self) -> MongoLimitedCalls:
