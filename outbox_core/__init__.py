@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.boards.model import Card as Card
     from outbox_core.boards.projectors import Projection as Projection
     from outbox_core.engine.limits.quotas import Limit as Limit
+    from outbox_core.engine.limits.quotas import LimitUse as LimitUse
     from outbox_core.engine.model.batches import Batch as Batch
     from outbox_core.engine.model.batches import BatchCall as BatchCall
     from outbox_core.engine.model.causes import Cause as Cause
@@ -102,7 +103,7 @@ _EXPORTS = {
     "admin.dead_letters": "DeadLetter SettleReport",
     "engine.pauses.scopes": "Pause",
     "admin.pausing": "Resumed",
-    "engine.limits.quotas": "Limit",
+    "engine.limits.quotas": "Limit LimitUse",
     "errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
     "DefinitiveError EffectNotFoundError InvalidInputError LimitNotFoundError OutboxError RetryLater "
     "RowNotFoundError ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError "

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 from outbox_core.boards.projectors import Projector
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.common.user_code import is_async, require_synchronous, signature_of
+from outbox_core.engine.limits.quotas import Limit, LimitUse
 from outbox_core.engine.model.flow import NO_FLOW, Flow, RetryPolicy
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.bots import Bot
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from outbox_core.common.limits import Duration, Limits
-    from outbox_core.engine.limits.quotas import Limit
     from outbox_core.engine.model.batches import Batch
     from outbox_core.events.model import Event
     from outbox_core.lifecycle.observers import Reconciliation
@@ -92,7 +92,7 @@ def bot(  # noqa: PLR0913 - one keyword per option
     concurrency: int | None = None,
     rate_limit: str | float | None = None,
     per_tenant: bool = False,
-    limit: Limit | None = None,
+    limit: Limit | Sequence[Limit] | None = None,
     batch: Batch | None = None,
     ordering_key: Callable[[Event], object] | None = None,
     on_dead_letter: str = "block",
@@ -109,6 +109,7 @@ def bot(  # noqa: PLR0913 - one keyword per option
     """
     _require_name(bot_id, "bot")
     try:
+        _refuse_charges(limit)
         retries = RetryPolicy.parse(max_attempts, backoff)
         flow = Flow(
             queue=queue,
@@ -138,6 +139,13 @@ def bot(  # noqa: PLR0913 - one keyword per option
         return function
 
     return register
+
+
+def _refuse_charges(option: object) -> None:
+    """Raise InvalidInputError if a bot's option `limit` needs a key or a cost for each launch."""
+    for one in option if isinstance(option, list | tuple) else [option]:
+        if (isinstance(one, LimitUse) and one.has_charge) or (isinstance(one, Limit) and one.per_key):
+            raise InvalidInputError("limit: only a task can have per_key, key= or cost=; subscribe a task instead")
 
 
 def projector(kind: str) -> Callable[[_Function], _Function]:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.common.limits import Limits
+    from outbox_core.engine.limits.quotas import Limit
     from outbox_core.events.endpoints import EndpointHolds
     from outbox_core.events.model import Event
     from outbox_core.events.subscriptions import Subscription
@@ -51,20 +52,23 @@ class Run:
     event: Event
     attempt: int
     transaction: BotTransaction | None = None
-    on_hold: Callable[[HoldTime], None] | None = field(default=None, repr=False, compare=False)
+    on_hold: Callable[..., None] | None = field(default=None, repr=False, compare=False)
     endpoints: EndpointHolds | None = field(default=None, repr=False, compare=False)
     webhook_id: str = field(default="", repr=False, compare=False)
     """The `webhook-id` to send instead of `effect_id`, if a backfill repeats a delivery that has never succeeded."""
 
-    def hold_limit(self, until: HoldTime) -> None:
+    def hold_limit(self, until: HoldTime, limit: Limit | str | None = None) -> None:
         """Let nothing start under the bot's limit, as `DurableTask.hold_limit` does."""
         if self.on_hold is None:
             raise no_limit("the bot")
-        self.on_hold(until)
+        if limit is None:
+            self.on_hold(until)
+        else:
+            self.on_hold(until, limit)
 
-    async def ahold_limit(self, until: HoldTime) -> None:
+    async def ahold_limit(self, until: HoldTime, limit: Limit | str | None = None) -> None:
         """Like `hold_limit`, without blocking the event loop."""
-        await asyncio.to_thread(self.hold_limit, until)
+        await asyncio.to_thread(self.hold_limit, until, limit)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -290,8 +290,9 @@ def prepare_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Launch | 
         if waiting or runtime.clock.monotonic() >= job.lease_ends:
             return waiting
 
-    def hold(until: HoldTime) -> None:
-        hold_limit(stores(effect.tenant_id), bot.flow.quotas(bot.bot_id)[0], f"bot {bot.bot_id}", until, job.now())
+    def hold(until: HoldTime, limit: object = None) -> None:
+        label = f"bot {bot.bot_id}"
+        hold_limit(stores(effect.tenant_id), bot.flow.quota_to_hold(bot.bot_id, limit, label), label, until, job.now())
 
     return Launch(
         bot=bot,
@@ -429,7 +430,7 @@ class Launch:
     subscription: Subscription
     event: Event
     started_at: datetime
-    hold: Callable[[HoldTime], None]
+    hold: Callable[..., None]
     endpoints: EndpointHolds
 
     def run(self, transaction: BotTransaction | None) -> Run:

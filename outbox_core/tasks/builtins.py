@@ -582,9 +582,10 @@ def _reason_to_wait(run: ClaimedTask, task: Any) -> str:
         return "paused"
     if not task.outbox_flow.limited:
         return ""
-    quota = task.outbox_flow.quotas(task_bot_id(task.name))[0]
-    hold = outbox_of(task).store.limiters.controls().hold(quota, run.effect.tenant_id)
-    return "held" if hold.until > run.now() else ""
+    tenant_id = run.effect.tenant_id
+    quotas = task.outbox_flow.quotas(task_bot_id(task.name))
+    controls = outbox_of(task).store.limiters.controls_of([quota.limiter_key(tenant_id) for quota in quotas])
+    return "held" if any(controls.hold(quota, tenant_id).until > run.now() for quota in quotas) else ""
 
 
 def _accumulate(_self: _OwnTask, *args: Any, index: int | None = None, **_kwargs: Any) -> Any:

@@ -43,6 +43,9 @@ class TaskHandler(EngineTask, Protocol):
     def give_keys(self, run: Any) -> Outcome:
         """Give the call by name of a `ClaimedTask` its keys, instead of running it."""
 
+    def give_charges(self, run: Any) -> Outcome:
+        """Give the call of a `ClaimedTask` the keys and costs that it lacks under its limits, instead of running it."""
+
     def check(self, kwargs: Mapping[str, Any]) -> None:
         """Raise InvalidInputError if the task does not accept these keyword arguments."""
 

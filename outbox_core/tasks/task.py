@@ -16,9 +16,8 @@ from celery import Task
 from celery.app.task import Context
 
 from outbox_core.common.checks import checks_of
-from outbox_core.common.ids import is_built_in, task_bot_id
+from outbox_core.common.ids import is_built_in
 from outbox_core.common.user_code import is_async, positional_parameters, signature_of
-from outbox_core.engine.limits.holds import HoldTime, hold_limit, no_limit
 from outbox_core.engine.limits.quotas import Limit, LimitUse, is_no_rate
 from outbox_core.engine.model.batches import Batch
 from outbox_core.engine.model.deadlines import deadline_of
@@ -45,7 +44,7 @@ from outbox_core.tasks.internals import (
     raise_strict_error,
     thread_request,
 )
-from outbox_core.tasks.limited import report_cost
+from outbox_core.tasks.limited import hold_limit, report_cost
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.definition import check_definition
 from outbox_core.tasks.sending.limits import limit_option
@@ -59,6 +58,7 @@ from outbox_core.telemetry.context import bound
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from outbox_core.engine.limits.holds import HoldTime
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.tasks.api import TaskMethods
     from outbox_core.tasks.current import CurrentAttempt
@@ -303,25 +303,18 @@ class DurableTask(Task):
             return send_run_event(self, type_, producer, retry=retry, **fields)
         return super().send_event(type_, retry, retry_policy, **fields)
 
-    def hold_limit(self, until: HoldTime) -> None:
+    def hold_limit(self, until: HoldTime, limit: Limit | LimitUse | str | None = None) -> None:
         """Let nothing start under this task's limit for a duration, or until a datetime or a Retry-After value.
 
-        Under a limit per tenant, only this tenant is held. Raises ConfigurationError if the task has no limit.
+        Under a limit per tenant or key, only this call's is held. A task with several limits must pass `limit`: a
+        `Limit`, or `self.name` for its own. Raises ConfigurationError if the task does not have the limit.
         """
-        quota = self.outbox_flow.quotas(task_bot_id(self.name))[0]
-        has_limit = quota.limits or not is_no_rate(self.rate_limit)
-        is_eager = self.request.is_eager
-        if not has_limit and (is_eager or not outbox_of(self).store.limiters.controls().restricts(quota)):
-            raise no_limit(f"task {self.name}")
-        if is_eager:
-            return
-        store = outbox_of(self).store
-        tenant_id = value_in_run(self, current_tenant, "hold_limit") if quota.per_tenant else current_tenant.get()
-        hold_limit(store.tenant(tenant_id), quota, f"task {self.name}", until, store.maintenance.estimated_now())
+        hold_limit(self, until, limit)
 
-    async def ahold_limit(self, until: HoldTime) -> None:
+    async def ahold_limit(self, until: HoldTime, limit: Limit | LimitUse | str | None = None) -> None:
         """Like `hold_limit`, without blocking the event loop."""
-        await asyncio.to_thread(self.hold_limit, until)
+        options = {} if limit is None else {"limit": limit}  # An override may not take it.
+        await asyncio.to_thread(self.hold_limit, until, **options)
 
     def report_cost(self, limit: Limit | LimitUse | str, cost: float) -> None:
         """Replace the estimated cost of this run, or the cost that it last reported, under one of the task's limits.

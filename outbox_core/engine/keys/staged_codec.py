@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import EVENTS_KEY, RELAY, RELAYED, RELAYED_KEPT, StagedKey, unmerged
 from outbox_core.engine.keys.unique import read_unique
+from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
 from outbox_core.engine.model.effect import NewTask, Origin
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import RELAY_STAGED, UNSTAGE, State
@@ -19,7 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 _KEY_FIELDS = ("ordering_key", "position", "dead_blocks", "key_changed")
-_CALL_FIELDS = ("merge", "unique_key", "debounce_key", "chunks", "origin", "place", "related", "review_at")
+_CALL_FIELDS = (
+    "merge", "unique_key", "debounce_key", "chunks", "origin", "place", "related", "review_at", CHARGES, LIMIT_KEYS,
+)  # fmt: skip
 
 
 class StagedBatch(NamedTuple):
@@ -70,6 +73,7 @@ def decode_staged_call(document: Mapping[str, Any]) -> NewTask:
         trace=document.get("trace") or {},
         place=stored_place(document.get("place")),
         unique=read_unique(document["merge"]),
+        charges=read_charges(document),
         origin=Origin(**document["origin"]) if document.get("origin") else None,
     )
 

@@ -26,7 +26,7 @@ from outbox_core.engine.keys.staged_codec import (
     unstage_update,
 )
 from outbox_core.engine.keys.unique import unique_of
-from outbox_core.engine.keys.unique_codec import merged_fields, waits
+from outbox_core.engine.keys.unique_codec import as_expressions, merged_fields, waits
 from outbox_core.engine.keys.unique_keys_mongo import TASK_FIELDS, UNIQUE_KEYS, KeyState, KeyWrite, newest_task
 from outbox_core.engine.keys.unique_mongo import UniqueWrites, launch_results, receipt_document
 from outbox_core.engine.model.effect import DueEffect, MergedCalls
@@ -162,7 +162,8 @@ class StagedCalls(UniqueWrites):
         for task in tasks:
             if fields := changes.pop(task["_id"], {}):
                 own = {"_id": task["_id"], "tenant_id": task["tenant_id"]}
-                plan.tasks.append(UpdateOne(own, {"$set": {**fields, "updated_at": now}}, hint=BY_ID))
+                update = [{"$set": as_expressions({**fields, "updated_at": now})}]
+                plan.tasks.append(UpdateOne(own, update, hint=BY_ID))
             if fields or task.get("merge"):
                 _plan_announcement(plan, task, now)
         if receiver is not None:

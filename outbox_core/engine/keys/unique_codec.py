@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.engine.keys.staged import unmerged
 from outbox_core.engine.keys.unique import expiry, unique_fields, unique_of
+from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, charge_fields
+from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.model.causes import SOURCE
 from outbox_core.engine.model.chunks import chunk_ids, is_large
 from outbox_core.engine.model.flow import BACKFILL_POSITIONS, BACKFILL_RANK
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import large_queue
+from outbox_core.engine.model.stored_queues import is_separate, large_queue, unparked_queue
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,6 +31,11 @@ STARTED = (
     "undone_by",
 )  # fmt: skip
 """The fields that show that a waiting task has run before. Release 0.4.0 does not write `may_have_run`."""
+
+_REMOVED = object()
+"""The value of a field that a merge removes."""
+
+_ORDER_IN_LINE = frozenset({CHARGES, "not_before", "rank"})
 
 
 def waits(task: Mapping[str, Any]) -> bool:
@@ -53,8 +60,22 @@ def key_fields(call: NewTask, now: datetime) -> dict[str, Any]:
 def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> dict[str, Any]:
     """Return the fields of a waiting task that change when a further call is merged into it.
 
-    `merged_calls` always changes, so the update is always a write, and conflicts with a concurrent claim.
+    `merged_calls` always changes, so the update is always a write, and conflicts with a concurrent claim. A task that
+    gets other keys or another turn is unparked.
     """
+    fields = _changed_fields(waiting, call, unique, now)
+    queue = fields.get("queue") or waiting.get("queue") or ""
+    if is_separate(queue) and not _ORDER_IN_LINE.isdisjoint(fields):
+        fields |= {"queue": unparked_queue(queue), LINE: _REMOVED}
+    return fields
+
+
+def as_expressions(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `merged_fields` for the `$set` of a pipeline."""
+    return {name: "$$REMOVE" if value is _REMOVED else {"$literal": value} for name, value in fields.items()}
+
+
+def _changed_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> dict[str, Any]:
     fields: dict[str, Any] = {"merged_calls": waiting.get("merged_calls", 0) + 1, "updated_at": now}
     own = expires_of(call, now)
     earlier = expiry(waiting["created_at"], json.loads(waiting["message"]).get("expires"))
@@ -106,7 +127,7 @@ def _has_newer_data(task: Mapping[str, Any], seq: int, *, is_backfilled: bool) -
 
 def _fields_of_arguments(waiting: Mapping[str, Any], call: NewTask, *, is_shared: bool) -> dict[str, Any]:
     """Return the other fields that change when a call's message replaces that of a waiting task."""
-    fields: dict[str, Any] = {}
+    fields: dict[str, Any] = {CHARGES: _REMOVED, LIMIT_KEYS: _REMOVED, **charge_fields(call.charges)}
     if call.origin:
         fields["origin"] = call.origin._replace(shared=is_shared)._asdict()
     # The trace names the event from which these arguments come.

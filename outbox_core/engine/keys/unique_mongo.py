@@ -21,13 +21,15 @@ from hashlib import sha256
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
+from pymongo import UpdateOne
+
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.keys.staged import StagedKey, key_of_calls
 from outbox_core.engine.keys.unique import receipt_key, unique_of
-from outbox_core.engine.keys.unique_codec import expires_of, is_superseded_by, merged_fields, waits
+from outbox_core.engine.keys.unique_codec import as_expressions, expires_of, is_superseded_by, merged_fields, waits
 from outbox_core.engine.keys.unique_keys_mongo import (
     RECEIPTS,
     UNIQUE_KEYS,
@@ -36,6 +38,7 @@ from outbox_core.engine.keys.unique_keys_mongo import (
     UniqueKeys,
     stored_receipts,
 )
+from outbox_core.engine.limits.charges import read_charges
 from outbox_core.engine.model.effect import Enqueued, Origin
 from outbox_core.engine.model.matches import launch_id_of
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES
@@ -48,6 +51,7 @@ from outbox_core.errors import InvariantError, TransientError
 from outbox_core.stores.mongo.client import LINEARIZABLE
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -97,10 +101,20 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         for key, calls in by_key.items():
             _merge_new_calls(merging, states[key], calls, existing, now)
         self._note_writes(merging.key_writes, now, transaction)
-        self._set_in(transaction, EFFECTS, merging.task_changes)
+        self._change_tasks(merging.task_changes, transaction)
         self._set_in(transaction, RUNS, launch_results(tasks, merging.merged))
         self._set_in(transaction, RESULTS, _receipts(tasks, merging.merged, now))
         return _tasks_to_insert(tasks, merging), merging
+
+    def _change_tasks(self, changes: Sequence[Document], transaction: Transaction) -> None:
+        """Store the results of `_changes`."""
+        writes = [
+            UpdateOne({"_id": one["_id"], "tenant_id": one["tenant_id"]}, [{"$set": as_expressions(one)}], hint=BY_ID)
+            for one in changes
+        ]
+        if writes:
+            with translated():
+                self._in(transaction, EFFECTS).bulk_write(writes, session=session_of(transaction))
 
     def _complete_states(
         self,
@@ -160,6 +174,8 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
             query = {**self._with_ids([task["_id"]]), "state": task["state"], "claims": 0, "revoked": {"$ne": True}}
             if "message" in fields and expires_of(call, now):  # Its expiry depends on the stored one.
                 query["message"] = task["message"]
+            if "queue" in fields:
+                query["queue"] = task.get("queue")
             if self._merge_once(query, _concurrent_update(fields, call), call.task_id):
                 return Enqueued(now, merged={call.task_id: task["event_id"]})
         return None
@@ -306,7 +322,7 @@ def _stage(merging: Merging, calls: Sequence[NewTask], likely: Document) -> None
 
 def _concurrent_update(fields: Document, call: NewTask) -> list[Document]:
     """Return an update that sets `merged_fields`, without undoing those of a call that was merged meanwhile."""
-    values: dict[str, Any] = {name: {"$literal": value} for name, value in fields.items()}
+    values = as_expressions(fields)
     unique = unique_of(call)
     earlier = {"$ifNull": ["$merged_ids", []]}
     values["merged_ids"] = {"$slice": [{"$concatArrays": [earlier, [{"$literal": call.task_id}]]}, -RECEIPTS]}
@@ -364,5 +380,6 @@ def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:
         trace=document["trace"],
         place=stored_place(document.get("place")),
         rank=document["rank"],
+        charges=read_charges(document),
         merged_calls=document.get("merged_calls", 0),
     )

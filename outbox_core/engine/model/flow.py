@@ -17,7 +17,7 @@ from outbox_core.engine.limits.charges import charge_fields
 from outbox_core.engine.limits.quotas import MAX_LIMITS, Limit, LimitUse, Quota, require_between
 from outbox_core.engine.model.batches import Batch
 from outbox_core.engine.model.stored_queues import is_queue_name, limited_queue
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import ConfigurationError, InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -185,6 +185,28 @@ class Flow:
         own = _own_quota(bot_id, rate_limit=self.rate_limit, concurrency=self.concurrency, per_tenant=self.per_tenant)
         shared = tuple(use.limit.quota for use in self.uses)
         return (own, *shared) if own.limits or not shared else shared
+
+    def quota_named(self, bot_id: str, limit: object, label: str) -> Quota:
+        """Return the one of `quotas` that `limit` is or names. Raises ConfigurationError, which begins with `label`."""
+        limit = limit.limit if isinstance(limit, LimitUse) else limit
+        for quota in self.quotas(bot_id):
+            if limit.quota.key == quota.key if isinstance(limit, Limit) else limit == quota.name:
+                return quota
+        name = limit.name if isinstance(limit, Limit) else limit
+        raise ConfigurationError(f"{label} does not have the limit {name!r:.80}; it has {self._limit_names(bot_id)}")
+
+    def quota_to_hold(self, bot_id: str, limit: object, label: str) -> Quota:
+        """Like `quota_named`, but `limit` may be None if there is only one."""
+        if limit is not None:
+            return self.quota_named(bot_id, limit, label)
+        first, *others = self.quotas(bot_id)
+        if others:
+            names = self._limit_names(bot_id)
+            raise ConfigurationError(f"{label} has several limits, so hold_limit needs limit=; it has {names}")
+        return first
+
+    def _limit_names(self, bot_id: str) -> str:
+        return ", ".join(repr(quota.name) for quota in self.quotas(bot_id) if quota.limits) or "none"
 
     def stored_queue(self, queue: str, bot_id: str) -> str:
         """Return the stored queue for an application's `queue`. A task or bot with a limit or batch has its own."""

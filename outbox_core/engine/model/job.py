@@ -89,6 +89,8 @@ class Job:
     """Whether the worker's pool enforces the task's time limits, so that the running process does not."""
     gives_keys: bool = False
     """Whether the job computes the keys of a call instead of running it; see `engine/keys/named.py`."""
+    gives_charges: bool = False
+    """Whether it computes the call's keys and costs under its limits instead; see `tasks/running/charging.py`."""
     is_unsubscribed: bool = False
     """Whether its call is revoked only because its subscription is disabled or removed."""
     has_rate: bool = False

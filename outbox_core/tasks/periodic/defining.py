@@ -124,7 +124,7 @@ def scheduled_call(task: Any, key: str, name: str, tenant_id: str, call: Mapping
         raise InvalidInputError(f"task {task.name}: a schedule's call is above OUTBOX_MAX_EVENT_BYTES; pass an id")
     if isinstance(built.due, timedelta) and built.due:  # A countdown begins with each occurrence.
         built = replace(built, message=json.dumps({**json.loads(built.message), "eta": None}))
-    return replace(built, task_id="occurrence", trace={})
+    return replace(built, task_id="occurrence", trace={}, charges=())  # The functions may change meanwhile.
 
 
 def _check(task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: Mapping[str, Any]) -> None:

@@ -162,6 +162,14 @@ class Attempt:
             task.request_stack.pop()
         return self._conclude(self._failures.outcome_of(error, self._outcome))
 
+    def refuse(self, request: dict[str, Any], error: InvalidInputError) -> Outcome:
+        """Fail a call for which a key or cost function has failed, unless the same error would postpone its run."""
+        self._state.request = request
+        later = self.postponement(error.__cause__)
+        if later and self.run.now() < self._failures.deadline():
+            return Postponed(later.delay, str(later), self._failures.deadline())
+        return self.fail(request, error)
+
     def release(self) -> None:
         """Drop the arguments, result and exceptions of a run that has ended, and give the exceptions to its job.
 
@@ -412,6 +420,11 @@ class Attempt:
     def is_replacing(self) -> bool:
         """See `RunState.is_replacing`."""
         return self._state.is_replacing
+
+    @property
+    def is_repeating(self) -> bool:
+        """See `RunPath.is_repeating`."""
+        return self._steps.log is not None and self._steps.log.path.is_repeating
 
     @property
     def hidden(self) -> Sequence[str]:

@@ -41,6 +41,7 @@ from outbox_core.errors import (
 )
 from outbox_core.events.batch_caller import running_batch_of
 from outbox_core.events.transaction import claim_transaction, commit_outcome, extend_lease
+from outbox_core.tasks.running.charging import to_limits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -79,18 +80,23 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
 
 
 def _check_place(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted | None:
-    """Return the outcome of a call that is in the wrong stored queue. Sets `job.gives_keys` if it lacks its keys."""
+    """Return the outcome of a call that is in the wrong stored queue. Marks a job that must first complete its call."""
     effect = job.effect
     has_permit = is_separate(effect.queue) and not is_left_queue(effect.queue)
-    if _needs_keys(handler, job) and effect.attempts < runtime.limits.max_effect_attempts:
+    has_attempts = effect.attempts < runtime.limits.max_effect_attempts
+    needs_keys = _needs_keys(handler, job) and has_attempts
+    needs_charges = handler.flow.lacks_charges(effect.charges) and not drop_reason(effect, job.now())
+    if needs_charges and not has_attempts:  # It fails without running, and no limit would admit it.
+        return None
+    if needs_keys or needs_charges:
         if has_permit:  # Giving keys must use no permit, and is not done in a batch.
             return Rerouted(Placement(unlimited_queue(effect.queue), effect.rank))
-        job.gives_keys = True
+        job.gives_keys = needs_keys
+        job.gives_charges = not needs_keys
         return None
     if runtime.quotas(effect.name) and not has_permit and not drop_reason(effect, job.now()):
         # The sender did not know the limit, or another worker has left the call. An expired call needs no permit.
-        queue = runtime.named_queue(unlimited_queue(effect.queue))
-        return Rerouted(Placement(handler.flow.separate_queue(queue, effect.name), effect.rank))
+        return to_limits(runtime, handler.flow, effect)
     return None
 
 
@@ -114,12 +120,14 @@ def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
         assigned(current_work, RunningWork([job], job.effect.effect_id)),
     ):
         run = ClaimedTask(stores, runtime, job)
+        if job.gives_charges:
+            return handler.give_charges(run)
         return handler.give_keys(run) if job.gives_keys else handler.run(run)
 
 
 def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence[Outcome]:
     """Run the jobs of a batch, which have passed `check_task`."""
-    if jobs[0].gives_keys:
+    if jobs[0].gives_keys or jobs[0].gives_charges:
         return [run_task(stores, runtime, jobs[0])]
     effect = jobs[0].effect
     handler = cast("TaskHandler", runtime.tasks.get(effect.name))

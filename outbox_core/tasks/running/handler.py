@@ -37,6 +37,7 @@ from outbox_core.tasks.headers import RESULTS_OF, as_fields, tracing_headers
 from outbox_core.tasks.internals import default_options
 from outbox_core.tasks.running.attempt import REVOKED, Attempt
 from outbox_core.tasks.running.batch import QUIET_TRACER, Tracers, run_batch
+from outbox_core.tasks.running.charging import charge_newer_arguments, completed_charges, to_limits
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.running.named import KeyGiver, report_unmarked
 from outbox_core.tasks.sending.calls import build_call, rank_of
@@ -147,7 +148,7 @@ class Handler:
         task = self.task
         has_router = not all(type(route) is MapRoute for route in task.app.amqp.router.routes or ())
         has_hooks = overrides(task, "apply_async") or Publication(task).is_observed or task.serializer != "json"
-        return has_router or has_hooks or self.has_keys
+        return has_router or has_hooks or self.has_keys or self.flow.has_charges
 
     def _through_override(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> NewTask:
         canvas = Canvas(self.task.app, "", subscribes=False, own_id=options["task_id"])
@@ -187,6 +188,20 @@ class Handler:
             return Attempt(self.task, run, self._worker).fail(self._with_reprs(self.request(run)), refusal)
         run.job.result.committed = True
         return Rerouted(Placement(run.effect.queue, run.effect.rank))
+
+    def give_charges(self, run: ClaimedTask) -> Outcome:
+        """Give a call the keys and costs that it lacks, instead of running it. Raises TransientError."""
+        request = self.prepare(run)
+        if not isinstance(request, dict):
+            return request
+        attempt = Attempt(self.task, run, self._worker)
+        if failed := _load_chord_results(attempt, request):
+            return failed
+        try:
+            charges = completed_charges(self.flow, run.effect.charges, request)
+        except InvalidInputError as error:
+            return attempt.refuse(self._with_reprs(request), error)
+        return to_limits(run.runtime, self.flow, run.effect, charges)
 
     def run(self, run: ClaimedTask) -> Outcome:
         """Run the task through Celery's tracer, and return its outcome."""
@@ -229,20 +244,16 @@ class Handler:
         if run.call.debounce_key and run.effect.claims > 1:
             workflow = run.call.workflow
             if not (workflow and workflow.steps):
-                request.update(self._latest_arguments(run))
+                latest = self._latest_arguments(run)
+                if latest and (rerouted := charge_newer_arguments(self.task, run, latest)):
+                    return rerouted
+                request.update(latest)
             elif run.call.retries > workflow.retries_base and self._latest_arguments(run):
                 _logger.warning(
                     "task %s[%s]: a newer debounced call supersedes its retry", self.task.name, request["id"]
                 )
                 return self._drop(Context(request), DropReason.REVOKED)
-        if RESULTS_OF in request:
-            try:
-                request["args"][0] = attempt.load_results(request.pop(RESULTS_OF))
-            except TransientError:
-                raise
-            except Exception as error:  # noqa: BLE001 - decoders are user code
-                return unreadable(error)
-        return attempt, request
+        return _load_chord_results(attempt, request) or (attempt, request)
 
     def _report_skipped(self, run: ClaimedTask, request: Mapping[str, Any]) -> None:
         """Report what should have happened when a call was made."""
@@ -373,6 +384,19 @@ class Handler:
             _logger.exception("task %s[%s]: the result backend failed", task.name, request.id)
         signals.task_revoked.send(task, request=request, terminated=False, signum=None, expired=expired)
         return Dropped(reason)
+
+
+def _load_chord_results(attempt: Attempt, request: dict[str, Any]) -> Failed | None:
+    """Put a chord's results in the arguments of its body, or return why that is impossible. Raises TransientError."""
+    if RESULTS_OF not in request:
+        return None
+    try:
+        request["args"][0] = attempt.load_results(request.pop(RESULTS_OF))
+    except TransientError:
+        raise
+    except Exception as error:  # noqa: BLE001 - decoders are user code
+        return unreadable(error)
+    return None
 
 
 def _take_exchange() -> Exchange | None:

@@ -20,7 +20,7 @@ from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadline
 from outbox_core.tasks.canvas.placing import place_of_call
 from outbox_core.tasks.canvas.signatures import WITHIN_KEYS, chord_members, held_keys, require_mappable, task_of, walk
-from outbox_core.tasks.current import current_canvas
+from outbox_core.tasks.current import current_attempt, current_canvas
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.headers import INTERNAL_FIELDS, NEW_KEYWORDS, RESERVED_HEADERS, RESULTS_OF
 from outbox_core.tasks.ids import new_task_id
@@ -35,6 +35,7 @@ from outbox_core.tasks.task import is_durable, outbox_of
 if TYPE_CHECKING:
     from collections.abc import Container
 
+    from outbox_core.engine.limits.charges import Charges
     from outbox_core.engine.workflows.chord_writes import ChordMember
     from outbox_core.tasks.task import DurableTask
 
@@ -54,6 +55,9 @@ _PUBLISHING = (
 
 RANK = "outbox_rank"
 """An internal option that sets the stored rank, whatever `priority` means on the broker."""
+
+IS_SENT = "outbox_is_sent"
+"""An internal option that marks a call which has come as a message, so that no error can reach its sender."""
 
 _KNOWN = frozenset({
     *_REQUEST_FIELDS, *_FOLLOW_ONS, *_PUBLISHING, *UNIQUE_OPTIONS,
@@ -115,6 +119,7 @@ def _build(
     require_shallow(args, kwargs, given.get("headers"))
     options = routed(task, args, kwargs, given)
     new_keywords = options.pop(NEW_KEYWORDS, None)
+    is_sent = options.pop(IS_SENT, False)
     within_keys = options.pop(WITHIN_KEYS, ())
     _check(task, tenant_id, options)
     task_id = as_id(options["task_id"]) if "task_id" in options else new_task_id(task.app)
@@ -126,7 +131,7 @@ def _build(
     if key and key.name in within_keys:
         key = None
     _refuse_held_key(key, options)
-    charges = charges_of(task.outbox_flow, args, kwargs)
+    charges = _charges(task, args, kwargs, is_sent=is_sent) if task.outbox_flow.has_charges else ()
     if new_keywords:
         kwargs = {**kwargs, **new_keywords}
     merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
@@ -187,6 +192,22 @@ def _build(
 def _require_argument_types(args: object, kwargs: object) -> None:
     if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):
         raise InvalidInputError("args must be a list or tuple, and kwargs a dict")
+
+
+def _charges(task: DurableTask, args: Any, kwargs: Any, *, is_sent: bool) -> Charges:
+    """Return a call's keys and costs, or none if a worker must compute them. Raises InvalidInputError.
+
+    A function that fails for a follow-on call must not fail the task before it. The worker then fails that call.
+    """
+    if _chord_results(args):
+        return ()
+    try:
+        return charges_of(task.outbox_flow, args, kwargs)
+    except InvalidInputError:
+        attempt = current_attempt.get()
+        if is_sent or (attempt and attempt.is_ending and not attempt.is_replacing):
+            return ()
+        raise
 
 
 def _embedded_signatures(options: Mapping[str, Any]) -> dict[str, Any]:

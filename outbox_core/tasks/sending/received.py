@@ -17,7 +17,7 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.running import assigned
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.headers import custom_headers
-from outbox_core.tasks.sending.calls import build_call
+from outbox_core.tasks.sending.calls import IS_SENT, build_call
 from outbox_core.tasks.sending.publishing import Publication, argument_reprs
 from outbox_core.tasks.sending.reused import compare_duplicate
 from outbox_core.tasks.sending.routing import own_router
@@ -103,6 +103,7 @@ def _call(app: Any, message: Received) -> NewTask:
         "queue": message.queue,
         "serializer": message.serializer,
         "router": own_router(app),
+        IS_SENT: True,
     }
     publication = Publication(task)
     publication.is_observed = False  # Its sender has sent the signals.

@@ -78,6 +78,9 @@ _STORED_MODULES = {
 }
 """Stored receipts depend on the module of each argument's class, such as those inside an `Event`. These have moved."""
 
+_NEWER_FLAGS = {"outbox_core.engine.limits.quotas": "per_key"}
+"""They also depend on its attributes. Release 0.6.0 lacked this one, so it counts only if it is set."""
+
 
 class Fingerprint:
     """A snapshot of a value. An object whose content cannot be read matches only itself."""
@@ -158,9 +161,11 @@ class _Reader:
         fields = _attributes(value)
         if fields is None or objects == 0:
             return self._identity(value)
+        module = type(value).__module__
+        if module in _NEWER_FLAGS and not fields.get(_NEWER_FLAGS[module]):
+            fields.pop(_NEWER_FLAGS[module], None)
         key, fields = self._as_record(value, fields)
         content = self.read(fields, depth, objects - 1) if key is None else self._record(value, key, fields, depth)
-        module = type(value).__module__
         return f"{_STORED_MODULES.get(module, module)}.{type(value).__qualname__}({content})"
 
     def _as_record(self, value: Any, fields: dict[str, Any]) -> tuple[object, dict[str, Any]]:

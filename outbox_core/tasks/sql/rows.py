@@ -14,6 +14,7 @@ from outbox_core.common.limits import MAX_CANVAS_BYTES
 from outbox_core.engine.keys.named import NAMED, named_field, read_named
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.keys.unique import read_unique, unique_fields
+from outbox_core.engine.limits.charges import CHARGES, charge_fields, read_charges
 from outbox_core.engine.model.chunks import Chunk, distinct, is_large, packed, split, unpacked
 from outbox_core.engine.model.deadlines import Deadline
 from outbox_core.engine.model.effect import NewTask
@@ -293,6 +294,7 @@ def _call_fields(task: NewTask) -> dict[str, Any]:
         "unique": task.unique and unique_fields(task.unique),
         "place": task.place and task.place._asdict(),
         "trace": dict(task.trace),
+        CHARGES: charge_fields(task.charges).get(CHARGES),
         **named_field(task.named),
     }
     if task.named:
@@ -376,6 +378,7 @@ def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
         unique=read_unique(fields["unique"]) if "unique" in fields else None,
         place=_place(fields["place"]) if "place" in fields else None,
         trace=dict(fields.get("trace", {})),
+        charges=read_charges(fields),
     )
 
 

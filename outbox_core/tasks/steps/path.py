@@ -34,6 +34,7 @@ class RunPath:
         self._unrecorded: dict[str, None] = {}
         self._unreached = {step.key: step for step in (*workflow.steps.values(), *workflow.set_aside)}
         self._is_out_of_order = False
+        self._follows_stored_result = False
         self._last_passed = -1
         self._stored_patches = {patch.name: patch.is_new for patch in workflow.patches.values()}
         self._asked: dict[str, bool] = {}
@@ -81,6 +82,11 @@ class RunPath:
         positions = set(self._unreached_positions()).difference(self._workflow.unreached)
         return not any(self._workflow.steps[at].has_result for at in positions)
 
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the run has just taken a step's stored result, and an earlier run has gone on to further steps."""
+        return self._follows_stored_result and (self.expected is not None or not self.has_passed_finished_steps())
+
     def is_unreached(self, step: StoredStep) -> bool:
         """Return whether the run has not reached a stored step."""
         return step.key in self._unreached
@@ -116,6 +122,7 @@ class RunPath:
 
     def note_begun(self, step: StoredStep) -> None:
         """Note that the run has reached a step."""
+        self._follows_stored_result = step.has_result
         has_returned = self._workflow.open_wait is not None and self.expected is None
         if self._unreached.pop(step.key, None) is None and self._unreached and (not has_returned or self._lacks_patch):
             self._is_out_of_order = True

@@ -60,7 +60,7 @@ class Receiver:
 
     def receive_job(self, job: Job) -> EffectRequest | None:
         """Return the job's request, or finish the job if its call is unreadable, revoked or expired."""
-        if job.gives_keys:
+        if job.gives_keys or job.gives_charges:
             return self._for_keys(job)
         try:
             request = self._request(job)
