@@ -1,5 +1,7 @@
 """The keys and costs of calls: bad input, and each way of making a call."""
 
+# ruff: noqa: ARG001 - a task and its key and cost functions take the same arguments
+
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from uuid import UUID
@@ -19,6 +21,7 @@ from outbox_core.tasks.serialization import encode_message
 from outbox_core.tasks.sql.fingerprints import Fingerprint
 from outbox_core.tasks.sql.rows import decode_row, encode_row
 from outbox_core.tasks.task import remote_task
+from outbox_core.testing import OutboxTest
 
 pytestmark = [pytest.mark.promise("F06", "F07"), pytest.mark.usefixtures("own_limits")]
 
@@ -243,25 +246,23 @@ def test_a_follow_on_call_with_an_invalid_key_fails_alone_and_is_kept(app, asks,
 
 
 def test_a_subscriber_is_charged_and_a_bad_event_stops_no_other(app):
-    from outbox_core.testing import OutboxTest  # noqa: PLC0415
-
     limit = Limit("users", rate_limit="1/m", per_key=True)
-    use = limit.using(key=lambda event: event.data["user"], cost=lambda event: event.data["cost"])
+    use = limit.using(key=lambda event: event["data"]["user"], cost=lambda event: event["data"]["cost"])
     starts = []
     app.task(name="ask", on=Match(types=["asked"]), limit=use)(
-        lambda event: starts.append((event.data["user"], (kit.now - START).seconds // 60))
+        lambda event: starts.append((event["data"]["user"], round((kit.now - START).seconds / 60)))
     )
     with OutboxTest(app=app) as kit:
         for data in ({"user": "a", "cost": 3}, {}, {"user": "a", "cost": 1}, {"user": "b", "cost": 1}):
             kit.publish("asked", data)
         kit.run_to_the_end()
-        (dead,) = kit.dead_letters()
+        (dead,) = kit.dead_letters
     assert sorted(starts) == [("a", 0), ("a", 3), ("b", 0)]
     assert "the key function of the limit 'users' raised KeyError" in str(dead)
 
 
 def test_a_periodic_call_is_charged(app, asks, kit):
-    app.outbox.schedule("often", asks.task().s("a", 25), every="10m")
+    app.outbox.schedule_task("often", asks.task().s("a", 25), every="10m")
     kit.run_for("61m")
     assert asks.minutes("a") == [10, 35, 60]
 
@@ -352,9 +353,9 @@ def test_waiting_and_suspended_calls_get_the_keys_that_their_task_gains(app, ask
     ask.delay("a", 3)
     kit.drain_and_run_all()
     ask.apply_async(("a", 3), countdown=120)
-    type(ask._get_current_object() if hasattr(ask, "_get_current_object") else ask).limit = asks.use
-    ask.outbox_read_options(app)
-    app.outbox.runtime.tasks.get("ask").flow = ask.outbox_flow
+    flow = Flow(limit=asks.use)
+    app.tasks["ask"].outbox_flow = flow
+    app.outbox.runtime.tasks.get("ask").flow = flow
     kit.run_to_the_end()
     assert asks.starts == [("first", 0), ("a", 1), ("first", 4), ("a", 7)]
 
@@ -405,8 +406,7 @@ def by_name(task, *args):
 
 
 def staged(task, *args):
-    with task.app.outbox.transaction():
-        task.delay(*args)
+    task.app.task(name="sender", transactional=True)(lambda: task.delay(*args).id).delay()
 
 
 @pytest.mark.parametrize("send", [at_once, in_a_batch, by_name, staged])
@@ -450,5 +450,4 @@ def test_a_retry_that_takes_newer_debounced_arguments_pays_for_them(app, asks, k
 
     ask.delay("a", 1)
     kit.run_to_the_end()
-    assert asks.minutes(user)[-1] - asks.minutes(user)[-2] == 5
-    assert len(asks.minutes(user)) == len(minutes)
+    assert asks.minutes(user) == minutes
