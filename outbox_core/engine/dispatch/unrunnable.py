@@ -24,6 +24,7 @@ from outbox_core.engine.model.stored_queues import (
     left_queue,
     limited_queue,
     needed_code,
+    parked_queue,
     task_of,
     unlimited_queue,
 )
@@ -81,6 +82,9 @@ class UnrunnableTasks:
     def _note_unknown(self, effect: Effect, now: datetime) -> None:
         own_queue = limited_queue(unlimited_queue(effect.queue), effect.name)
         self._close(self._runtime.named_queue(own_queue), now)
+        if task_of(effect.queue):
+            self._close(self._runtime.named_queue(effect.queue), now)
+            self._close(parked_queue(self._runtime.named_queue(effect.queue)), now)
         self._unknown_queues.add(self._runtime.named_queue(left_queue(effect.queue, effect.name)))
         if not is_separate(effect.queue):
             self._skip(effect, pause=None)

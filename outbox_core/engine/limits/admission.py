@@ -37,6 +37,9 @@ ALL_TENANTS = ""
 """Given to `is_closed` instead of a tenant's id, it asks whether the queue is closed to every tenant."""
 
 _MAX_STARTS = 32
+_MAX_READ_AHEAD = 16
+"""With up to this many tenants, the first read of a backlog includes their first effects, which saves a command."""
+
 _MAX_PER_LINE = 8
 _SPARES_PER_LINE = 2
 
@@ -98,7 +101,7 @@ class Admission:
 
     def time_to_start(self, tenant_id: str) -> float:
         """Return the seconds until the holds, the rates, the batch and the turns of other queues allow a start."""
-        reading = self._read([tenant_id], 1)
+        reading = self._read([tenant_id], 1, ())
         now = reading.now
         waits = [gate.wait_s for gate in reading.gates]
         if self._is_for_lines:
@@ -130,7 +133,7 @@ class Admission:
         rules = self._rules
         if_refused = if_refused and len(rules.quotas) == 1 and rules.is_plain
         wanted = min(wanted, _MAX_STARTS)
-        reading = self._read(tenant_ids, wanted)
+        reading = self._read(tenant_ids, wanted, sorted(known or ()))
         served_ids = list(tenant_ids[:1] if self.across_tenants else tenant_ids)
         if if_refused:
             served_ids = [one for one in served_ids if any(gate.may_have_refused for gate in reading.gates_of(one))]
@@ -140,18 +143,23 @@ class Admission:
         return self.last.claim(wanted, paused, known, suspects=suspects)
 
     @property
-    def is_only_for_batches(self) -> bool:
-        """Whether it forms batches, and no limit can refuse them."""
-        controls = self._runtime.controls.stored
-        return bool(self._batch) and not any(controls.applied(quota).limits for quota in self._rules.quotas)
-
-    def _read(self, tenant_ids: Sequence[str], wanted: int) -> Reading:
+    def depends_on_ends(self) -> bool:
+        """Whether the end of a run can allow a start, by freeing a slot or after reporting its cost."""
         rules = self._rules
+        has_concurrency = any(self._runtime.controls.stored.applied(quota).concurrency for quota in rules.quotas)
+        return has_concurrency or self._runtime.backlogs[rules.queue].has_concurrency or rules.flow.has_charges
+
+    def _read(self, tenant_ids: Sequence[str], wanted: int, known: Sequence[str]) -> Reading:
+        rules = self._rules
+        backlog = self._runtime.backlogs[rules.queue]
+        backlogged = known if self.across_tenants else tenant_ids
+        if not backlog.had_backlog or self._batch or is_parked(self.queue) or len(backlogged) > _MAX_READ_AHEAD:
+            backlogged = ()
         if self.across_tenants:
             gates = [Owner(quota, tenant_ids[0]) for quota in rules.quotas if not quota.is_divided]
         else:
             gates = [Owner(quota, one) for one in tenant_ids for quota in rules.quotas if not quota.per_key]
-        line_keys = set(self._runtime.backlogs[rules.queue].take_freed_keys())
+        line_keys = set(backlog.take_freed_keys())
         if not self.across_tenants:
             line_keys = {key for key in line_keys if split_key(key)[0] in tenant_ids}
             line_keys.update(gate.key for gate in gates if rules.may_park)
@@ -159,8 +167,12 @@ class Admission:
         request = SurveyRequest(
             keys=[gate.key for gate in gates],
             tenant_ids=None if self.across_tenants else tenant_ids,
+            backlogged=backlogged,
+            per_tenant=candidates.calls_per_tenant(wanted, len(backlogged) or 1),
             line_keys=sorted(line_keys),
             rules=rules.digest() if reads_due_lines else "",
             per_line=min(wanted, _MAX_PER_LINE) + _SPARES_PER_LINE,
         )
-        return Reading(self.store.surveys, self._source, rules, gates, request)
+        reading = Reading(self.store.surveys, self._source, rules, gates, request)
+        backlog.had_backlog = not reading.is_complete
+        return reading

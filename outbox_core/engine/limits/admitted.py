@@ -56,7 +56,7 @@ class AdmittedClaims:
         left_out = {work.tenant_id for work in slowed} if is_separate(turn.queue) else set()
         if not admission.across_tenants:
             tenant_ids = [tenant_id for tenant_id in tenant_ids if tenant_id not in left_out]
-        is_needless = turn.has_only_freed_permits and admission.is_only_for_batches
+        is_needless = turn.has_only_freed_permits and not admission.depends_on_ends
         if not tenant_ids or is_needless:
             return None
         others = len(self._peers.others(self._peers.queue_topic(turn.queue)))

@@ -15,6 +15,10 @@ class Backlog:
 
     last_tenant: str = ""
     """The tenant that was served last, if no whole limit stores that."""
+    had_backlog: bool = False
+    """Whether the last claim found more due effects than its first read could return."""
+    has_concurrency: bool = False
+    """Whether a claim has met a limiter with a concurrency, which an override may have given to one tenant."""
     freed_keys: deque[str] = field(default_factory=lambda: deque(maxlen=_MAX_FREED))
     """The limiters whose permits this process has freed. The next claim reads their lines."""
     searched_to: str | None = None

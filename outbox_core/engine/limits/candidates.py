@@ -37,6 +37,11 @@ def group_size(batch: Batch | None) -> int:
     return min(MAX_SHARED_TENANTS, MAX_COMMAND_ROWS // batch.size) if batch else MAX_SHARED_TENANTS
 
 
+def calls_per_tenant(count: int, tenants: int) -> int:
+    """Return how many effects of each tenant a claim of `count` reads."""
+    return 2 + (2 * count + _SPARE_OFFERS) // tenants
+
+
 class Finder:
     """Finds the candidates of one claim. The number of commands does not grow with the tenants that can be served."""
 
@@ -106,13 +111,22 @@ class Finder:
     def _due(self, tenant_ids: Sequence[str], count: int) -> Mapping[str, Sequence[Row]]:
         """Return each tenant's first due effects that have no permit. A complete survey saves the read."""
         reading = self._reading
-        size = self._batch.size + 1 if self._batch else 2 + (2 * count + _SPARE_OFFERS) // len(tenant_ids)
-        rows = reading.first.due
-        if not reading.first.is_complete:
+        size = self._batch.size + 1 if self._batch else calls_per_tenant(count, len(tenant_ids))
+        rows = reading.first.due if reading.first.is_complete else self._read_ahead(tenant_ids)
+        if rows is None:
             rows = reading.surveys.waiting(reading.source, tenant_ids, size, reading.now, reading.permitted_ids)
         found = _by_tenant(row for row in rows if row["_id"] not in reading.permitted_ids)
         reading.is_complete &= all(len(own) <= size for own in found.values())
         return {tenant_id: found[tenant_id][:size] for tenant_id in tenant_ids if tenant_id in found}
+
+    def _read_ahead(self, tenant_ids: Sequence[str]) -> Sequence[Row] | None:
+        """Return the tenants' first effects if the survey has them, and other claims are not taking all of them."""
+        reading = self._reading
+        first_due = reading.first.first_due
+        for rows in map(first_due.get, tenant_ids):
+            if rows is None or (rows and all(row["_id"] in reading.permitted_ids for row in rows)):
+                return None
+        return [row for tenant_id in tenant_ids for row in first_due[tenant_id]]
 
     def _merged(self, tenant_ids: Sequence[str], due: Mapping[str, Sequence[Row]]) -> Waiting:
         """Return the tenants' parked and other calls together."""

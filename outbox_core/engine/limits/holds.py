@@ -25,25 +25,26 @@ MAX_HOLD = timedelta(days=31)
 _log = logging.getLogger("outbox.run")
 
 
-def hold_limit(store: EngineTenant, quota: Quota, by: str, until: HoldTime, now: datetime) -> None:
-    """Stop all starts under a limit, as it applies to the store's tenant. An existing hold is never shortened.
+def hold_limit(store: EngineTenant, quota: Quota, by: str, until: HoldTime, now: datetime, *, digest: str = "") -> None:
+    """Stop all starts under a limit, as it applies to the store's tenant and a key. A hold is never shortened.
 
     A failed write is only logged, because the caller must still reach its retry. The next call that the remote service
     refuses then holds the limit.
     """
-    hold_for(store, quota, by, hold_length(quota.name, until, now))
+    hold_for(store, quota, by, hold_length(quota.name, until, now), digest)
 
 
-def hold_for(store: EngineTenant, quota: Quota, by: str, length: timedelta) -> None:
+def hold_for(store: EngineTenant, quota: Quota, by: str, length: timedelta, digest: str = "") -> None:
     """Like `hold_limit`, for a length that has been checked."""
     if length <= timedelta(0):
         return
     try:
-        store.effects.hold_limiter(quota.limiter_key(store.tenant_id), length, by)
+        store.effects.hold_limiter(quota.limiter_key(store.tenant_id, digest), length, by)
     except TransientError as error:
         _log.warning("the limit %s could not be held: %s", quota.name, error)
         return
     whose = f" for tenant {store.tenant_id}" if quota.per_tenant else ""
+    whose += " for one key" if digest else ""
     _log.info("%s holds the limit %s%s for %s", by, quota.name, whose, duration_text(length))
 
 

@@ -105,6 +105,8 @@ class Ticket(NamedTuple):
     start: datetime
     """From when the limiter refuses others."""
     until: datetime
+    read_at: datetime
+    """When its writer saw that the holder was waiting."""
 
 
 class WaitingQueue(NamedTuple):
@@ -289,7 +291,7 @@ def _is_amount(value: Any) -> bool:  # noqa: ANN401 - a stored value
 def _tickets(stored: object) -> Iterator[Ticket]:
     for one in stored if isinstance(stored, list) else ():
         if isinstance(one, dict) and all(isinstance(one.get(name), datetime) for name in Ticket._fields[1:]):
-            yield Ticket(str(one.get("holder")), one["since"], one["start"], one["until"])
+            yield Ticket(str(one.get("holder")), *(one[name] for name in Ticket._fields[1:]))
 
 
 def _entries(stored: object, first: str, second: str) -> Iterator[tuple[str, str, datetime]]:

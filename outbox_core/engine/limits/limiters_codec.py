@@ -128,9 +128,13 @@ def adding_cost(difference: float) -> Stages:
 
 
 def ticket_update(ticket: Ticket) -> Stages:
-    """Return the update that adds a ticket, or replaces its holder's."""
-    others = _other_tickets({"$literal": [ticket.holder]})
-    return [{"$set": {"tickets": {"$concatArrays": [others, {"$literal": [ticket._asdict()]}]}}}]
+    """Return the update that adds a ticket or replaces its holder's, unless another claim has just served the holder."""
+    holder = {"$literal": ticket.holder}
+    permitted = {"$map": {"input": _entries("$permits", Permit._fields, condition=True), "in": "$$this.effect_id"}}
+    has_permit = {"$in": [holder, permitted]}
+    had_turn = {"$and": [{"$eq": ["$queue", holder]}, {"$gt": ["$granted_at", ticket.read_at]}]}
+    added = {"$cond": [{"$or": [has_permit, had_turn]}, [], {"$literal": [ticket._asdict()]}]}
+    return [{"$set": {"tickets": {"$concatArrays": [_other_tickets([holder]), added]}}}]
 
 
 def _served(queue: str) -> dict[str, Any]:

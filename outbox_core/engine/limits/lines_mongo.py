@@ -17,7 +17,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import parked_queue
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.queues_codec import one_queue
-from outbox_core.engine.store.transitions_codec import DUE, NOW, UNPARKED
+from outbox_core.engine.store.transitions_codec import DUE, NOW
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
@@ -117,7 +117,7 @@ class MongoLines:
             ids = [row["_id"] for row in found if row["_id"] not in locked]
             if not ids:
                 return 0
-            update = [{"$set": UNPARKED}]
+            update = {"$set": {"queue": queue or None}, "$unset": {LINE: ""}}
             return self._effects.update_many({**query, "_id": {"$in": ids}}, update, hint=BY_ID).modified_count
 
     def wake(self, prefixes: Collection[str]) -> None:

@@ -60,7 +60,7 @@ def waits_of(
         waits.append(Wait(parked_queue(rules.queue), ANY_TENANT, lines_s))
     for tenant_id in tenant_ids:
         slowest = max(reading.gates_of(tenant_id), key=lambda gate: gate.wait_s, default=None)
-        own = [call for call in staying if len(tenant_ids) == 1 or call.tenant_id == tenant_id]
+        own = [call for call in staying if rules.spans_tenants or call.tenant_id == tenant_id]
         calls_s = _shortest([*(call.wait_s for call in own), lines_s if rules.spans_tenants else 0.0])
         if slowest and slowest.wait_s:
             waits.append(Wait(queue, tenant_id, slowest.wait_s, slowest.is_reserved, not rules.is_plain))

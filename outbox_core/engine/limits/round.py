@@ -97,6 +97,7 @@ class Round:
         self.has_hidden_calls = finder.has_hidden_calls
         claim = self._claim_chosen(wanted)
         self._leave_waiting(paused)
+        self._backlog.has_concurrency |= any(limit.quota.concurrency for limit in self.limits)
         unread_ids = self._open_ids[wanted:]
         self.again = [one for one in self._open_ids if one in unread_ids or self._may_succeed(one, claim)]
         return claim and replace(claim, more=bool(self.again))
@@ -167,7 +168,17 @@ class Round:
         own = (call for call in self._calls if self._chooses_tenants or call.tenant_id == tenant_id)
         has_calls = any(call in self._started or call.can_start for call in own)
         gates = self._reading.gates_of(tenant_id)
-        return claim is not None and has_calls and all(gate.is_open for gate in gates)
+        is_open = all(gate.is_open for gate in gates)
+        return claim is not None and has_calls and is_open and self._may_have_more(tenant_id)
+
+    def _may_have_more(self, tenant_id: str) -> bool:
+        """Return whether a tenant may have due calls that this claim has not started. A new call announces itself."""
+        reading = self._reading
+        if not reading.first.is_complete or reading.lines:
+            return True
+        started_ids = {row["_id"] for call in self._started for row in call.rows}
+        own = (row for row in reading.first.due if self._chooses_tenants or row["tenant_id"] == tenant_id)
+        return any(row["_id"] not in started_ids for row in own)
 
     # The calls that have not started
 
@@ -182,7 +193,8 @@ class Round:
             self._park(parking, paused)
             self._exempt_lacking()
         note_waits(self._runtime, reading)
-        self.waits += waits_of(reading, self._queue, self._tenant_ids, staying, parking.wake_times)
+        waiting_ids = list(filter(self._may_have_more, self._tenant_ids))
+        self.waits += waits_of(reading, self._queue, waiting_ids, staying, parking.wake_times)
 
     def _reserve(self, waiting: Sequence[Candidate]) -> None:
         usable = (call for call in self._calls if call in self._started or call.can_start)

@@ -13,7 +13,10 @@ from outbox_core.engine.model.stored_queues import is_parked, limiter_key, task_
 from outbox_core.engine.runtime import unlimited_quota
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from outbox_core.engine.limits.charges import Charges
+    from outbox_core.engine.limits.controls import Controls
     from outbox_core.engine.runtime import EngineRuntime
 
 _MAX_TENANT_SLOTS = 1_000
@@ -66,6 +69,11 @@ class Rules:
 
     def digest(self) -> str:
         """Return a text that changes when the code or an override of a whole limit may end the wait of a line."""
-        applied = [self._controls.stored.applied(quota) for quota in self.own if quota.is_divided]
-        values = [(one.key, one.rate, one.burst, one.concurrency, one.per_tenant, one.per_key) for one in applied]
-        return hashlib.sha256(repr(values).encode()).hexdigest()[:12]
+        return rules_digest(self.own, self._controls.stored)
+
+
+def rules_digest(quotas: Iterable[Quota], controls: Controls) -> str:
+    """Return `Rules.digest` for a task with these limits."""
+    applied = [controls.applied(quota) for quota in sorted(quotas, key=lambda quota: quota.key) if quota.is_divided]
+    values = [(one.key, one.rate, one.burst, one.concurrency, one.per_tenant, one.per_key) for one in applied]
+    return hashlib.sha256(repr(values).encode()).hexdigest()[:12]

@@ -32,6 +32,10 @@ class SurveyRequest:
     """The keys of the limiters."""
     tenant_ids: Collection[str] | None
     """The tenants whose due effects are sampled, or None for all."""
+    backlogged: Sequence[str] = ()
+    """The tenants whose first due effects are read too, because the sample will probably be incomplete."""
+    per_tenant: int = 0
+    """How many effects of each of those are read."""
     line_keys: Collection[str] = ()
     """The limiters whose lines are read, due or not."""
     rules: str = ""
@@ -57,6 +61,8 @@ class Survey:
     """Some of the queue's due effects that are not parked, in claim order."""
     is_complete: bool = False
     """Whether `due` has all those effects, so that no further read is needed."""
+    first_due: Mapping[str, Sequence[Row]] = field(default_factory=dict)
+    """The first due effects of the `backlogged` tenants, except where `waiting` must check them for locks."""
 
 
 class Surveys(Protocol):

@@ -81,19 +81,27 @@ class MongoSurveys:
         ]
         if request.keys:
             pipeline.append(_from_limiters(_with_permitted(_limiter_ids(request.keys), tenants)))
+        if request.backlogged:
+            tenant_ids = {"$literal": [{"tenant_id": one} for one in request.backlogged]}
+            due_now = {"queue": one_queue(*source), "state": State.PENDING.value, **DUE}
+            pipeline.append(
+                {"$unionWith": {"pipeline": [{"$documents": tenant_ids}, _first(due_now, request.per_tenant)]}}
+            )
         if request.line_keys or request.rules:
             pipeline.append(_from_limiters(self._line_stages(source.queue, request)))
         # Of these two indexes, only "queued" can be searched by tenant.
         index = "due" if request.tenant_ids is None else "queued"
         with translated():
             found = list(self._effects.aggregate([*pipeline, {"$set": {"now": NOW}}], hint=index, batchSize=_BATCH))
-        # The result mixes three kinds of documents. Only limiters have `permitted`, and only lines have `first`.
-        due = [document for document in found if "permitted" not in document and "first" not in document]
+        # The result mixes effects with limiters, lines and tenants, which each have a field of their own.
+        due = [document for document in found if document.keys().isdisjoint(("permitted", "first", "rows"))]
+        first_due = {document["tenant_id"]: _own_rows(document) for document in found if "rows" in document}
         lines = [self._line(document, request.per_line) for document in found if "first" in document]
         return replace(
             self._decode(found, request.keys),
             lines={line.limiter_key: line for line in lines},
             due=_intact(due),
+            first_due={one: rows for one, rows in first_due.items() if not any(row.get("unique_key") for row in rows)},
             # `waiting` checks whether unique tasks are locked.
             is_complete=len(due) <= _FEW_DUE and not any(effect.get("unique_key") for effect in due),
         )
@@ -165,12 +173,10 @@ class MongoSurveys:
 
     def _first_of_each(self, query: Mapping[str, Any], limit: int, tenant_ids: Sequence[str]) -> list[dict[str, Any]]:
         """Return each tenant's first `limit` matching effects in claim order, with one command."""
-        first = [{"$match": query}, {"$sort": dict(CLAIM_ORDER)}, {"$limit": limit}, {"$project": _WAITING_FIELDS}]
-        join = {"from": EFFECTS, "localField": "tenant_id", "foreignField": "tenant_id", "as": "rows"}
         tenants = [{"tenant_id": one} for one in tenant_ids]
         with translated():
-            found = aggregate_given(self._effects.database, tenants, [{"$lookup": {**join, "pipeline": first}}])
-            return [row for one in found for row in one["rows"] if row["tenant_id"] == one["tenant_id"]]
+            found = aggregate_given(self._effects.database, tenants, [_first(query, limit)])
+            return [row for one in found for row in _own_rows(one)]
 
     def of_tenants(self, source: Source, tenant_ids: Collection[str], limit: int, now: datetime) -> Sequence[Row]:
         return self._find({**_due(source, now), "tenant_id": {"$in": list(tenant_ids)}}, "queued", limit)
@@ -192,6 +198,17 @@ class MongoSurveys:
 
 def _due(source: Source, now: datetime) -> dict[str, Any]:
     return {"queue": one_queue(*source), "state": State.PENDING.value, "not_before": {"$lte": now}}
+
+
+def _first(query: Mapping[str, Any], limit: int) -> dict[str, Any]:
+    """Return the stage that adds a tenant's first matching effects in claim order to its document, as `rows`."""
+    first = [{"$match": query}, {"$sort": dict(CLAIM_ORDER)}, {"$limit": limit}, {"$project": _WAITING_FIELDS}]
+    join = {"from": EFFECTS, "localField": "tenant_id", "foreignField": "tenant_id", "as": "rows"}
+    return {"$lookup": {**join, "pipeline": first}}
+
+
+def _own_rows(tenant: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [row for row in tenant["rows"] if row["tenant_id"] == tenant["tenant_id"]]
 
 
 def _intact(rows: Sequence[Row]) -> list[Row]:

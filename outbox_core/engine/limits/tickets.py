@@ -80,5 +80,5 @@ def _tickets_in(call: Candidate, group: Sequence[QueueLimit]) -> dict[str, Ticke
         old = call.ticket(limit)
         is_recent = old and old.until > opens_at + TURN_KEPT / 2 and (old.start <= now) == (start <= now)
         if not is_recent:
-            tickets[limit.key] = Ticket(call.holder(limit), since, start, opens_at + TURN_KEPT)
+            tickets[limit.key] = Ticket(call.holder(limit), since, start, opens_at + TURN_KEPT, limit.limiter.now)
     return tickets
