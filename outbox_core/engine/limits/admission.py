@@ -143,6 +143,11 @@ class Admission:
         return self.last.claim(wanted, paused, known, suspects=suspects)
 
     @property
+    def has_one_limit(self) -> bool:
+        """Whether the task or bot has at most one limit."""
+        return len(self._rules.own) <= 1
+
+    @property
     def depends_on_ends(self) -> bool:
         """Whether the end of a run can allow a start, by freeing a slot or after reporting its cost."""
         rules = self._rules

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.dispatch import timings
 from outbox_core.engine.dispatch.messages import Expected
+from outbox_core.engine.limits.admission import ALL_TENANTS
 from outbox_core.engine.model.effect import Claim, DueEffect
 from outbox_core.engine.model.stored_queues import broker_queue, is_parked, is_separate, unparked_queue
 
@@ -25,7 +28,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
 
-_SAME_TIMER_S = 0.05
+_SAME_TIMER_S = 0.005
+_REFUSED_TURN_S = 0.25
+"""The delay of a turn that a refused claim passes on. Two queues with several limits may each wait for the other."""
 
 
 class AdmittedClaims:
@@ -41,6 +46,8 @@ class AdmittedClaims:
         self._peers = peers
         self._poller = poller
         self._limited_tenants: dict[str, set[str]] = defaultdict(set)
+        self._timers: dict[tuple[str, str], float] = {}
+        """When the first timer of each queue and tenant ends, for the waits that may become shorter."""
 
     def claim(
         self, admission: Admission, turn: Turn, tenant_ids: Sequence[str], wanted: int, slowed: Sequence[WorkKind]
@@ -80,17 +87,18 @@ class AdmittedClaims:
         has_own_share = takes_only_announced and claimed >= len(turn.announced)
         again = [] if has_own_share and not admission.last.has_hidden_calls else admission.last.again
         self._planner.note_admitted(admission.queue, again, claim, used_s)
-        self._plan_later_claims(admission, again, competitors=0 if claimed else others)
-        return claim
-
-    def _plan_later_claims(self, admission: Admission, again: Collection[str], *, competitors: int) -> None:
-        """Set a timer for each limit that must wait, unless its tenant is due `again`, and wake the next queues."""
-        for wait in admission.last.waits:
-            if wait.queue != admission.queue or wait.tenant_id not in again:
-                self._try_later(wait, competitors)
+        self._set_timers(admission, again, competitors=0 if claimed else others)
+        least_s = 0.0 if claimed or admission.has_one_limit else _REFUSED_TURN_S
         for limit in admission.last.limits:
             if limit.next_turn is not None:
-                self._pass_turn(limit, limit.next_turn)
+                self._pass_turn(limit, replace(limit.next_turn, wait_s=max(least_s, limit.next_turn.wait_s)))
+        return claim
+
+    def _set_timers(self, admission: Admission, again: Collection[str], *, competitors: int) -> None:
+        """Set a timer for each limit that must wait, unless its tenant is due `again`."""
+        for wait in admission.last.waits:
+            if wait.queue != admission.queue or wait.tenant_id not in again:
+                self._try_later(wait, competitors, across_tenants=admission.across_tenants)
 
     def _paused(self, admission: Admission, left_out: Collection[str]) -> Collection[str] | None:
         """Return the tenants that a limit across tenants must skip, or None to let the admission read the pauses."""
@@ -100,14 +108,27 @@ class AdmittedClaims:
             return None
         return [*left_out, *admission.read_paused_tenants()]
 
-    def _try_later(self, wait: Wait, competitors: int) -> None:
+    def _try_later(self, wait: Wait, competitors: int, *, across_tenants: bool) -> None:
         """Set a timer for the next start that a limit allows. It is later if other workers compete for that start."""
         gaps = min(competitors, 1) if wait.is_reserved else competitors
         delay_s = wait.seconds + gaps * timings.REFUSED_GAP_S
-        # A timer is ignored while one with the same cause is set, so one that may be earlier needs its own cause.
-        ends_at = self._runtime.clock.monotonic() + delay_s
-        cause = ("permit", ends_at // _SAME_TIMER_S) if wait.may_be_earlier else "permit"
-        self._planner.receive(Expected(DueEffect(wait.tenant_id, wait.queue, delay_s), cause=cause))
+        effect = DueEffect(wait.tenant_id, wait.queue, delay_s)
+        if not wait.may_be_earlier:
+            self._planner.receive(Expected(effect, cause="permit"))
+        elif self._is_first_timer(wait.queue, ALL_TENANTS if across_tenants else wait.tenant_id, delay_s):
+            self._planner.receive(Expected(effect))
+
+    def _is_first_timer(self, queue: str, tenant_id: str, delay_s: float) -> bool:
+        """Note a timer and return True, unless one is set that ends no later. That timer's claim sets the next."""
+        now = self._runtime.clock.monotonic()
+        self._timers = {key: ends_at for key, ends_at in self._timers.items() if ends_at > now}
+        if (
+            delay_s > timings.HORIZON_S
+            or self._timers.get((queue, tenant_id), math.inf) < now + delay_s + _SAME_TIMER_S
+        ):
+            return False
+        self._timers[queue, tenant_id] = now + delay_s
+        return True
 
     def _pass_turn(self, limit: QueueLimit, turn: NextTurn) -> None:
         """Plan a claim for the queue whose turn is next or, if this worker does not consume it, tell those that do."""

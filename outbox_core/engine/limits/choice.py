@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.lines import Row
     from outbox_core.engine.limits.turns import QueueLimit
 
-TICKET_WAIT_S = 0.1
+TICKET_WAIT_S = 0.2
 """How long a call waits after an older ticket has refused it, because that ticket's holder should start at once."""
 
 _LAST = datetime.max.replace(tzinfo=UTC)
@@ -97,7 +97,7 @@ class Candidate:
 
     def wait_in(self, limit: QueueLimit) -> float:
         """Return the seconds until a limiter's hold, rate and tickets allow it to start."""
-        is_reserved = limit.quota.rate and self._older_tickets(limit)
+        is_reserved = limit.quota.rate and not limit.is_full and self._older_tickets(limit)
         return max(self._view(limit).wait_s, TICKET_WAIT_S if is_reserved else 0.0)
 
     @property

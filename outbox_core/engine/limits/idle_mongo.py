@@ -12,7 +12,7 @@ from pymongo import UpdateOne
 
 from outbox_core.common.payload import stored_count
 from outbox_core.engine.limits.limiters import IDLE_AFTER, ROW_FIELDS, Limiter
-from outbox_core.engine.limits.limiters_codec import IDLE_AT, adding_starts, decode_override
+from outbox_core.engine.limits.limiters_codec import IDLE_AT, adding_starts, decode_override, stored_minute
 from outbox_core.engine.limits.quotas import limit_of
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.stores.mongo.client import estimated_now
@@ -81,7 +81,7 @@ def _keeping_starts(deleted: Sequence[Mapping[str, Any]]) -> list[UpdateOne]:
     starts: Counter[tuple[str, int]] = Counter()
     for document in deleted:
         limit = limit_of(str(document["_id"]))
-        minute = stored_count(document, "minute")
+        minute = stored_minute(document)
         starts[limit, minute] += stored_count(document, "starts")
         starts[limit, minute - 1] += stored_count(document, "earlier_starts")
     return [

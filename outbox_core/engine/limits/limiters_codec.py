@@ -14,7 +14,7 @@ from dataclasses import asdict
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.common.payload import is_number, stored_count, stored_text
 from outbox_core.engine.limits.controls import OVERRIDABLE, Controls, Hold, Override
 from outbox_core.engine.limits.limiters import IDLE_AFTER, LONGEST_WAIT_S, ROUNDING, Permit, WaitingQueue
 from outbox_core.engine.limits.quotas import BURST_S, Quota, capacity_of, control_keys, limit_of
@@ -128,7 +128,7 @@ def adding_cost(difference: float) -> Stages:
 
 
 def ticket_update(ticket: Ticket) -> Stages:
-    """Return the update that adds a ticket or replaces its holder's, unless another claim has just served the holder."""
+    """Return the update that adds a ticket or replaces its holder's, unless a claim has just served the holder."""
     holder = {"$literal": ticket.holder}
     permitted = {"$map": {"input": _entries("$permits", Permit._fields, condition=True), "in": "$$this.effect_id"}}
     has_permit = {"$in": [holder, permitted]}
@@ -174,9 +174,15 @@ def adding_starts(minute: int, count: int) -> Stages:
     return [{"$set": {"granted_at": granted_at}}, {"$set": _counted(0)}, {"$set": added}]
 
 
+def stored_minute(stored: Mapping[str, Any]) -> int:
+    """Return the minute in which a limiter has counted its `starts`. MongoDB computes it as a double."""
+    minute = stored.get("minute")
+    return int(minute) if is_number(minute) else 0
+
+
 def starts_since(stored: Mapping[str, Any], since: datetime) -> int:
     """Return a limiter's starts from the beginning of the previous minute."""
-    minutes = stored_count(stored, "minute") - in_ms(since) // _MINUTE_MS
+    minutes = stored_minute(stored) - in_ms(since) // _MINUTE_MS
     counts = (stored_count(stored, "starts"), stored_count(stored, "earlier_starts"))
     return sum(counts[: max(0, minutes + 1)])
 

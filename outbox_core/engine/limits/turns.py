@@ -104,8 +104,8 @@ class QueueLimit:
 
     @property
     def is_contested(self) -> bool:
-        """Whether another stored queue has used the limiter last."""
-        return self.limiter.queue not in {"", self.queue}
+        """Whether another stored queue has used the limiter last, or has its next turn."""
+        return self.limiter.queue not in {"", self.queue} or bool(self.limiter.ahead)
 
     def _turn_of(self, other: WaitingQueue, limiter: Limiter) -> NextTurn | None:
         """Return another queue's turn, or None if the concurrency is used up. The end of a run then wakes it."""
