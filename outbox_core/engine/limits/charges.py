@@ -101,6 +101,13 @@ def charge_update(charges: Charges) -> dict[str, Any]:
     return {CHARGES: "$$REMOVE", LIMIT_KEYS: "$$REMOVE", **values}
 
 
+def unchanged_charges(rows: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return a filter that leaves out the debounced calls that have got other charges since they were read."""
+    mergeable = (row for row in rows if row.get("unique_key") and CHARGES in row)
+    changed = [{"_id": row["_id"], CHARGES: {"$ne": row[CHARGES]}} for row in mergeable]
+    return {"$nor": changed} if changed else {}
+
+
 def _entry(charge: Charge) -> dict[str, Any]:
     entry: dict[str, Any] = {"limit": charge.limit}
     if charge.key:

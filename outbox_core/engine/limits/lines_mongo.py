@@ -10,6 +10,7 @@ from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
 from outbox_core.common.payload import stored_count, stored_text, stored_time
+from outbox_core.engine.limits.charges import unchanged_charges
 from outbox_core.engine.limits.limiters_codec import IDLE_AT, LIMITERS
 from outbox_core.engine.limits.lines import LINE, Line, line_id
 from outbox_core.engine.model.order import EPOCH
@@ -101,7 +102,7 @@ class MongoLines:
         for key, line in calls.items():
             ids = [row["_id"] for row in line if row["_id"] not in locked]
             update = {"$set": {"queue": parked_queue(queue), LINE: key}}
-            writes.append(UpdateMany({"_id": {"$in": ids}, **query}, update, hint=BY_ID))
+            writes.append(UpdateMany({"_id": {"$in": ids}, **query, **unchanged_charges(line)}, update, hint=BY_ID))
         with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
             self._effects.bulk_write(writes)
 

@@ -24,6 +24,7 @@ from bson.raw_bson import RawBSONDocument
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
 from outbox_core.common.payload import stored_ids
+from outbox_core.engine.limits.charges import unchanged_charges
 from outbox_core.engine.model import states
 from outbox_core.engine.model.effect import MALFORMED_ROW, SUSPECT_ATTEMPTS, Claim, Effect
 from outbox_core.engine.model.order import EPOCH, batchable_ids, candidate_limit, in_run_order, select_candidates
@@ -146,7 +147,7 @@ class Claiming(EffectCollections):
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
                 for ids in _split_at_tie(chosen, candidates) if wanted == 1 else [chosen]:
                     # A retry may have moved a candidate to another queue.
-                    query = {**self._claim_filter(ids, now), "queue": in_queue}
+                    query = {**self._claim_filter(ids, now), "queue": in_queue, **unchanged_charges(candidates)}
                     if len(known) == len(ids) == wanted:
                         returned = self._claim_unchanged(query, update, known)
                     else:

@@ -1,12 +1,13 @@
 """Calls that wait for a full key are parked, and start from their line in order."""
 
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
 from outbox_core import Limit
 from outbox_core.admin.operator_request import operator_request
-from outbox_core.engine.limits.charges import Key
+from outbox_core.engine.limits.charges import Charge, Key, charge_fields
 from outbox_core.engine.limits.upkeep import sweep_limits
 from outbox_core.engine.model.stored_queues import parked_queue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
@@ -94,6 +95,18 @@ def test_a_worker_that_dies_while_it_parks_strands_nothing(hourly, write, when):
         hourly.claim("fetch", store=FaultyStore(hourly.store, Fault(write, when)))
     hourly.harness.advance(HOUR + MINUTE)
     assert hourly.run("fetch") == waiting
+
+
+@pytest.mark.parametrize(("write", "key"), [("limiters.grant", "free"), ("lines.park", "busy")])
+def test_a_debounced_call_is_not_claimed_or_parked_under_the_key_that_it_no_longer_has(hourly, write, key):
+    (task_id,) = hourly.put("fetch", hosts=key)
+    change = partial(hourly.harness.change, "trigger_effects", f"acme|#task|{task_id}")
+    change(unique_key="debounced")
+    newer = partial(change, **charge_fields((Charge("#limit:hosts", Key.of("newer")),)))
+    store = FaultyStore(hourly.store, Fault(write, When.BEFORE, None, then=newer))
+    claim = hourly.claim("fetch", store=store)
+    assert not (claim and claim.effects)
+    assert hourly.run("fetch") == [task_id]
 
 
 def test_a_paused_tenant_does_not_block_a_key(hourly):
