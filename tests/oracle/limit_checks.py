@@ -10,6 +10,9 @@ DELAY_S = 0.25
 IDLE_S = 4.0
 """How long a call may wait although all its limits allow it: another queue's turn, and then a poll."""
 
+RESERVED_S = 15.0
+"""The same, while one of its limits may be kept for another call that needs other limits too."""
+
 RECOVERY_S = 50.0
 """How long a killed worker's claims, and the rate that it has wasted, may delay others."""
 
@@ -120,13 +123,16 @@ def _most_owed(ledger, scope):
 
 
 def idle_limits(ledger):
-    seconds, since, call = max(idle_periods(ledger), key=lambda period: period[0], default=(0, 0, None))
-    if seconds > IDLE_S:
-        yield f"idle: {call} could have started for {seconds:.2f} s from {since:.2f} s"
+    for longest_s, excuses_reserved in ((IDLE_S, True), (RESERVED_S, False)):
+        periods = idle_periods(ledger, excuses_reserved=excuses_reserved)
+        seconds, since, call = max(periods, key=lambda period: period[0], default=(0, 0, None))
+        if seconds > longest_s:
+            yield f"idle: {call} could have started for {seconds:.2f} s from {since:.2f} s"
 
 
-def idle_periods(ledger):
+def idle_periods(ledger, *, excuses_reserved):
     """Yield the length, the beginning and the call of each period in which nothing kept a waiting call from starting."""
+    starts = _first_starts(ledger)
     is_open = {scope: _is_open(ledger, scope) for scope in ledger.scopes()}
 
     @cache
@@ -134,11 +140,20 @@ def idle_periods(ledger):
         is_recovering = any(kill <= now <= kill + RECOVERY_S for kill in ledger.kills)
         return not is_recovering and _running(ledger.runs, now) < ledger.processes
 
+    @cache
+    def reserved(now):
+        """Return the scopes of the waiting calls that have several limits, and that one of these refuses."""
+        waiting = [call for call, started in starts.items() if call.sent_at <= now < started and len(call.costs) > 1]
+        refused = [call for call in waiting if not all(is_open[scope](now) for scope in call.costs)]
+        return {scope for call in refused for scope in call.costs}
+
     def could_start(call, now):
+        if excuses_reserved and not reserved(now).isdisjoint(call.costs):
+            return False
         is_paused = any(one.applies_to(call) and one.asked <= now <= one.resumed for one in ledger.pauses)
         return not is_paused and has_process(now) and all(is_open[scope](now) for scope in call.costs)
 
-    for call, started in _first_starts(ledger).items():
+    for call, started in starts.items():
         steps = range(math.ceil(call.sent_at / _STEP_S), math.ceil(started / _STEP_S))
         for is_idle, period in groupby(steps, lambda step, call=call: could_start(call, step * _STEP_S)):
             if is_idle:

@@ -30,6 +30,11 @@ def _rule(random, name):
     return Rule(name, _values(random), per_tenant=random.random() < 0.35, per_key=random.random() < 0.5)
 
 
+def _own_rule(random, task):
+    rule = _rule(random, task)
+    return Rule(task, rule.values._replace(burst=0), rule.per_tenant)
+
+
 @contextmanager
 def mixture(seed, calls=50):
     """Random limits and calls. Every second seed has an operator, and every third has kills."""
@@ -37,7 +42,7 @@ def mixture(seed, calls=50):
     shared = [_rule(random, f"limit{number}") for number in range(random.randint(1, 6))]
     tasks = {}
     for name in (f"task{number}" for number in range(random.randint(1, 4))):
-        own = [_rule(random, name)._replace(per_key=False)] if random.random() < 0.25 else []
+        own = [_own_rule(random, name)] if random.random() < 0.25 else []
         most = min(len(shared), _MAX_LIMITS - len(own))
         tasks[name] = own + random.sample(shared, random.randint(0 if own else 1, most))
     pairs = [(name, rule.name) for name, rules in tasks.items() for rule in rules if rule.values.rate]
