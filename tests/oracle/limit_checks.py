@@ -1,6 +1,7 @@
 """Judge the ledger of an application with limits. Each check yields a line for each broken rule."""
 
 import math
+from collections import Counter
 from functools import cache
 from itertools import groupby
 
@@ -17,6 +18,9 @@ RECOVERY_S = 50.0
 """How long a killed worker's claims, and the rate that it has wasted, may delay others."""
 
 _STEP_S = 0.25
+_BUSY_S = 2
+_COMMANDS_PER_S = 75
+_COMMANDS_PER_EVENT = 20
 _ROUNDING = 1e-6
 
 
@@ -197,6 +201,16 @@ def late_or_lost_calls(ledger):
             yield f"starved: {call} has not started within {call.within_s:.0f} s of {call.sent_at:.2f} s"
     if not ledger.kills and len(ledger.runs) > len(started):
         yield f"repeated: {len(started)} calls have run {len(ledger.runs)} times"
+
+
+def busy_workers(ledger, commands):
+    """A worker does not retry a refused claim without delay. `commands` has the time and the sender of each command."""
+    moments = [*(call.sent_at for call in ledger.calls), *(at for run in ledger.runs for at in (run.started, run.ended))]
+    events = Counter(at // _BUSY_S for at in moments)
+    for (period, sender), count in Counter((at // _BUSY_S, sender) for at, sender in commands).items():
+        if count > _BUSY_S * _COMMANDS_PER_S + _COMMANDS_PER_EVENT * events[period]:
+            yield f"busy: {sender} sent {count} commands in {_BUSY_S} s from {period * _BUSY_S} s"
+            break
 
 
 def leftovers(ledger, documents):

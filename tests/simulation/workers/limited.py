@@ -206,6 +206,8 @@ class LimitedSite:
         """Let all calls run and, if `swept`, the sweep delete what they leave. Then judge the ledger."""
         self._run_until(self._is_at_rest, _REST_WITHIN_S)
         found = [*self.simulation.errors.lines, *limit_checks.violations(self.ledger)]
+        commands = [(at, sender) for at, sender, *_ in self.simulation.server.commands if sender != "client"]
+        found += limit_checks.busy_workers(self.ledger, commands)
         if swept and not found:
             self._run_until(self._has_no_debt_or_hold, _REST_WITHIN_S)
             self._run_until(lambda: not self._leftovers(), _SWEPT_WITHIN_S)
