@@ -127,12 +127,14 @@ def _kill(site):
 
 
 def _flood(site, order, is_over):
-    """Keep a few calls waiting, so that their limits stay full although none of them is old."""
+    """Keep a few calls waiting, so that their limits stay full although none is old. Any other keys are new."""
     waiting = []
     while not is_over():
         waiting = [call for call in waiting if not site.has_started(call)]
         while len(waiting) < _FLOOD_DEPTH:
-            waiting.append(site.send(replace(order, seconds=order.seconds * site.random.uniform(0.7, 1.3))))
+            unused_keys = dict.fromkeys(site.rules, f"key {len(site.ledger.calls)}")
+            seconds = order.seconds * site.random.uniform(0.7, 1.3)
+            waiting.append(site.send(replace(order, keys=unused_keys | order.keys, seconds=seconds)))
         site.sleep(0.1)
 
 
@@ -174,20 +176,10 @@ def rival_keys(seed):
     random = Random(seed)  # noqa: S311 - a seeded simulation
     rules = [Rule(f"limit{number}", _full_values(random), per_key=True) for number in range(2 + seed % 2)]
     with limited_site(seed, {"task": rules}, workers=random.randint(2, 3)) as site:
-        floods = []
-        for full in rules:
-            keys = {rule.name: "ann" if rule is full else f"only for {full.name}" for rule in rules}
-            floods.append(Order("task", keys=keys, seconds=0.6))
-        site.act(_with_roomy_keys, site, floods, Order("task", keys={rule.name: "ann" for rule in rules}))
+        keys = {rule.name: "ann" for rule in rules}
+        floods = [Order("task", keys={rule.name: "ann"}, seconds=0.6) for rule in rules]
+        site.act(_amid_floods, site, floods, Order("task", keys=keys))
         yield site
-
-
-def _with_roomy_keys(site, floods, victim):
-    for order in floods:
-        for limit, key in order.keys.items():
-            if key != victim.keys[limit]:
-                site.override(Scope(limit, key=key), Values(concurrency=100))
-    _amid_floods(site, floods, victim)
 
 
 @contextmanager

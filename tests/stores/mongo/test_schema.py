@@ -162,6 +162,8 @@ def test_indexes_of_active_work_exclude_finished_work(databases: Databases) -> N
     keys = {name: database.command("validate", name)["keysPerIndex"] for name in ("trigger_effects", "event_sequences")}
     assert keys["trigger_effects"] == {
         "named": 0,
+        "keyed": 0,
+        "parked": 0,
         "built_in": 0,
         "deadlines": 0,
         "missed_undos": 0,
