@@ -40,7 +40,7 @@ _PATIENT = Limits(
 
 _NESTED_TIMES = {
     "trigger_cursors": ("marks", "journal"),
-    "limiters": ("permits", "places"),
+    "limiters": ("permits", "places", "tickets"),
     "trigger_effects": ("history",),
 }
 """Lists of documents that hold times, by collection."""

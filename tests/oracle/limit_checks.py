@@ -205,7 +205,10 @@ def late_or_lost_calls(ledger):
 
 def busy_workers(ledger, commands):
     """A worker does not retry a refused claim without delay. `commands` has the time and the sender of each command."""
-    moments = [*(call.sent_at for call in ledger.calls), *(at for run in ledger.runs for at in (run.started, run.ended))]
+    moments = [
+        *(call.sent_at for call in ledger.calls),
+        *(at for run in ledger.runs for at in (run.started, run.ended)),
+    ]
     events = Counter(at // _BUSY_S for at in moments)
     for (period, sender), count in Counter((at // _BUSY_S, sender) for at, sender in commands).items():
         if count > _BUSY_S * _COMMANDS_PER_S + _COMMANDS_PER_EVENT * events[period]:

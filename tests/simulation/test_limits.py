@@ -9,3 +9,25 @@ from tests.simulation.workers import limit_plans
 from tests.tiers import seeds
 
 pytestmark = [pytest.mark.promise("F01", "F02", "F06", "F07"), pytest.mark.timeout(900)]
+
+
+def require_kept(plan, seed, *, swept=False):
+    with plan(seed) as site:
+        found = site.violations(swept=swept)
+        assert not found, "\n".join([*found, f"The tasks are {site.tasks}"])
+        assert site.ledger.runs
+
+
+@pytest.mark.parametrize("seed", seeds(quick=1, long=5, soak=20))
+def test_a_task_starts_although_other_tasks_keep_each_of_its_limits_full(seed):
+    require_kept(limit_plans.rival_tasks, seed)
+
+
+@pytest.mark.parametrize("seed", seeds(quick=0, long=4, soak=10))
+def test_a_costly_call_starts_among_cheap_ones(seed):
+    require_kept(limit_plans.costly_call, seed)
+
+
+@pytest.mark.parametrize("seed", seeds(quick=0, long=3, soak=6))
+def test_other_keys_pass_the_backlog_of_a_full_key(seed):
+    require_kept(limit_plans.flooded_key, seed)

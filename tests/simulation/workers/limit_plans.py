@@ -151,7 +151,9 @@ def _amid_floods(site, floods, victim):
 
 
 def _full_values(random):
-    return random.choice([Values(rate=1), Values(rate=3), Values(rate=2, burst=5), Values(concurrency=1), Values(0, 0, 2)])
+    return random.choice(
+        [Values(rate=1), Values(rate=3), Values(rate=2, burst=5), Values(concurrency=1), Values(0, 0, 2)]
+    )
 
 
 @contextmanager
@@ -159,7 +161,7 @@ def rival_tasks(seed):
     """A task has two or more limits, each of which another task keeps full. Those of even seeds are whole."""
     random = Random(seed)  # noqa: S311 - a seeded simulation
     rules = []
-    for number in range(2 if seed < 4 else random.randint(2, _MAX_LIMITS)):  # noqa: PLR2004
+    for number in range(2 if seed < 4 else random.randint(2, _MAX_LIMITS)):
         divisions = [bool(seed % 2) and random.random() < 0.5 for _ in range(2)]
         rules.append(Rule(f"limit{number}", _full_values(random), *divisions))
     tasks = {"victim": rules, **{f"rival_{rule.name}": [rule] for rule in rules}}

@@ -171,7 +171,12 @@ class LimitedSite:
         def on_write(collection, when):
             name = self.simulation.scheduler.process.name
             worker = next((one for one in self.simulation.live_workers() if one.name == name), None)
-            if worker and when == "after" and collection in {"limiters", "trigger_effects"} and next(left, None) is None:
+            if (
+                worker
+                and when == "after"
+                and collection in {"limiters", "trigger_effects"}
+                and next(left, None) is None
+            ):
                 server.on_write = lambda _collection, _when: None
                 self.kill(worker)
 
@@ -220,7 +225,9 @@ class LimitedSite:
                 self.simulation.scheduler.run_for(1)
 
     def _is_at_rest(self):
-        return all(actor.dead for actor in self._actors) and all(row["state"] == "done" for row in self.simulation.rows())
+        return all(actor.dead for actor in self._actors) and all(
+            row["state"] == "done" for row in self.simulation.rows()
+        )
 
     def _has_no_debt_or_hold(self):
         now = self.now()
