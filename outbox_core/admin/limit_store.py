@@ -62,6 +62,9 @@ class LimitAdmin(Protocol):
     def starts_below(self, key: str, since: datetime, limit: int) -> Sequence[int]:
         """Return the starts from `since` of up to `limit` limiters below a limiter."""
 
+    def queues(self) -> Sequence[str]:
+        """Return the named stored queues that have pending or running calls."""
+
     def sample(self, queues: Collection[str], tenant_id: str, now: datetime) -> CallSample:
         """Read a bounded number of the calls of these stored queues, of one tenant or, for "", of all."""
 

@@ -2,96 +2,190 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.options import json_option, required_audit_options, stacked
-from outbox_core.cli.output import echo, instant_text, print_fields, print_json, print_result, print_table
-from outbox_core.errors import InvalidInputError
+from outbox_core.cli.options import json_option, options_text, required_audit_options, stacked
+from outbox_core.cli.output import (
+    counted,
+    echo,
+    instant_text,
+    print_fields,
+    print_json,
+    print_result,
+    print_table,
+    say,
+)
+from outbox_core.errors import InvalidInputError, LimitNotFoundError
+from outbox_core.operations.limits import rollback
 from outbox_core.operations.limits.api import parse_values, release_and_describe
 
 if TYPE_CHECKING:
-    from outbox_core.operations.limits.reading import LimitSetting, LimitStatus
+    from collections.abc import Sequence
 
-_tenant_option = click.option("--tenant", metavar="TENANT", help="One tenant of a limit that is per tenant.")
-_one_limit = stacked(click.argument("name"), _tenant_option, json_option)
+    from outbox_core.operations.limits.reading import KeyUse, LimitSetting, LimitStatus
+
+
+class _Part(TypedDict):
+    tenant: str | None
+    key: str | None
+    key_digest: str | None
+
+
+_part_options = stacked(
+    click.option("--tenant", metavar="TENANT", help="One tenant of a limit that is per tenant."),
+    click.option("--key", metavar="KEY", help="One key of a limit that is per key. '' is the key None."),
+    click.option("--key-digest", metavar="DIGEST", help="Instead of --key, for a key that is shown as its digest."),
+)
+_one_limit = stacked(click.argument("name"), _part_options, json_option)
+_LISTED_KEYS = 3
+_SAMPLE_NOTE = "The busiest were chosen from a sample of the calls, so a busier one may be missing."
 
 
 @click.group(short_help="List, change and hold rate and concurrency limits.", invoke_without_command=True)
-@_tenant_option
+@_part_options
 @json_option
 @click.pass_context
-def limits(ctx: click.Context, *, tenant: str | None, as_json: bool) -> None:
+def limits(ctx: click.Context, /, *, as_json: bool, **part: Unpack[_Part]) -> None:
     """Operate limits. Without a command, list them.
 
     NAME is the name of a Limit, or of a task. Workers apply a change within two seconds.
     """
     if ctx.invoked_subcommand is None:
-        ctx.invoke(list_limits, tenant=tenant, as_json=as_json)
+        ctx.invoke(list_limits, as_json=as_json, **part)
+    elif ctx.invoked_subcommand == "unpark" and any(value is not None for value in part.values()):
+        raise InvalidInputError("`unpark` applies to all tenants and keys")
     else:
-        ctx.default_map = {ctx.invoked_subcommand: {"tenant": tenant, "as_json": as_json}}
+        ctx.default_map = {ctx.invoked_subcommand: {"as_json": as_json, **part}}
 
 
 @limits.command("list")
-@_tenant_option
+@_part_options
 @json_option
-def list_limits(*, tenant: str | None, as_json: bool) -> None:
-    """List each limit, with its use and its waiting calls.
+def list_limits(*, as_json: bool, **part: Unpack[_Part]) -> None:
+    """List each limit, with its use, its waiting calls and its busiest keys.
 
     \b
     JSON: {"limits": [same as `show`]}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        found = outbox.limits(tenant)
+        found = outbox.limits(**part)
     if as_json:
         print_json({"limits": list(map(asdict, found))})
     elif found:
         started = f"started in {found[0].started_within_s} s"
-        rows = ((one.name, one.setting.text, one.state, one.running, one.started, one.waiting) for one in found)
+        if all(one.started_is_minimum for one in found):
+            started += ", at least"
+        rows = ((one.name, one.setting.text, one.state, one.running, _started(one), one.waiting) for one in found)
         print_table(("limit", "allows", "state", "running", started, "waiting"), rows, folds=("allows", "state"))
+        _print_busiest_keys([one for one in found if one.per_key and one.busiest])
     else:
-        state = "is per tenant" if tenant else "is known"
+        has_key = part["key"] is not None or part["key_digest"]
+        divisions = filter(None, [part["tenant"] and "tenant", has_key and "key"])
+        state = f"is per {' and '.join(divisions)}" if part["tenant"] or has_key else "is known"
         echo(f"no limit {state}; a limit is listed once a worker that defines it has started")
+
+
+def _started(limit: LimitStatus) -> str:
+    is_cut_short = limit.started_is_minimum and not limit.setting.whose
+    return f"{limit.started}{'+' * is_cut_short}"
+
+
+def _print_busiest_keys(found: Sequence[LimitStatus]) -> None:
+    if not found:
+        return
+    rows = [(one.name, use.setting.whose, *_use_cells(use)) for one in found for use in one.busiest[:_LISTED_KEYS]]
+    echo("")
+    print_table(("limit", "busiest", "running", "waiting", "debt", "next start"), rows, folds=("busiest",))
+    if any(one.busiest_is_sample for one in found):
+        echo(_SAMPLE_NOTE)
+
+
+def _use_cells(use: KeyUse) -> tuple[object, ...]:
+    return use.running, f"{use.waiting}{'+' * use.has_more}", use.setting.debt_text, use.setting.next_start_at
 
 
 @limits.command()
 @_one_limit
-def show(*, name: str, tenant: str | None, as_json: bool) -> None:
-    """Show a limit, its tasks, and the tenants that are held or overridden. Times are in UTC.
+@click.option("--after", default="", metavar="CURSOR", help="Show the next page of overrides.")
+def show(*, name: str, after: str, as_json: bool, **part: Unpack[_Part]) -> None:
+    """Show a limit, its tasks, its busiest tenants or keys, and those that are held or overridden. Times are in UTC.
 
     \b
-    JSON: {"limit": {"name", "shared", "per_tenant", "in_code", "running",
-      "waiting", "started", "started_within_s", "held_tenants",
-      "tasks": [{"name", "running", "waiting"}], "tenants": [same as setting],
-      "setting": {"tenant_id", "text", "rate_limit", "burst", "concurrency",
+    JSON: {"limit": {"name", "shared", "per_tenant", "per_key", "in_code",
+      "running", "waiting", "started", "started_within_s",
+      "started_is_minimum", "held_tenants", "held_keys",
+      "tasks": [{"name", "running", "waiting"}],
+      "busiest": [{"setting", "running", "waiting", "has_more"}],
+      "busiest_is_sample", "tenants": [same as setting],
+      "keys": [same as setting], "next_after": CURSOR or null,
+      "setting": {"tenant_id", "key", "key_digest", "text", "rate_limit",
+        "burst", "concurrency", "debt", "debt_s", "next_start_at",
         "held_until", "held_by", "override": {"values", "by", "why", "at"}}}}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        limit = outbox.limit(name, tenant)
+        limit = outbox.limit(name, **part, after=after)
     if as_json:
         print_json({"limit": asdict(limit)})
         return
+    _print_summary(limit)
+    if not after:
+        _print_use(limit)
+    _print_controlled(limit)
+    if limit.next_after:
+        options = options_text(tenant=part["tenant"], after=limit.next_after)
+        say(f"There are more overrides: outbox limits show {limit.name} {options}")
+
+
+def _print_summary(limit: LimitStatus) -> None:
+    setting = limit.setting
     fields = {
         "limit": limit.name,
-        "tenant": tenant,
-        "allows": limit.setting.text,
-        "in the code": limit.setting.override and limit.in_code,
-        "overridden": _override_text(limit.setting),
-        "held": _hold_text(limit.setting),
+        "tenant": setting.tenant_id,
+        "key": setting.key is not None and setting.key_label,
+        "key digest": setting.key_digest,
+        "allows": setting.text,
+        "in the code": setting.override and limit.in_code,
+        "overridden": _override_text(setting),
+        "held": _hold_text(setting),
         "held tenants": limit.held_tenants,
-        "started": f"{limit.started} in the last {limit.started_within_s} s",
+        "held keys": limit.held_keys,
+        "debt": setting.debt and f"{setting.debt_text} beyond the burst; `reset` forgives it",
+        "next start": setting.next_start_at,
+        "started": limit.started_text,
     }
     print_fields((label, value) for label, value in fields.items() if value)
+
+
+def _print_use(limit: LimitStatus) -> None:
     if limit.tasks:
         echo("")
         print_table(("task", "running", "waiting"), ((one.name, one.running, one.waiting) for one in limit.tasks))
+    if limit.busiest:
+        echo("")
+        rows = ((use.setting.whose, *_use_cells(use)) for use in limit.busiest)
+        print_table(("busiest", "running", "waiting", "debt", "next start"), rows, folds=("busiest",))
+    if limit.busiest_is_sample:
+        echo(_SAMPLE_NOTE)
+
+
+def _print_controlled(limit: LimitStatus) -> None:
+    columns = ("allows", "overridden", "held")
     if limit.tenants:
         echo("")
-        rows = ((one.tenant_id, one.text, _override_text(one), _hold_text(one)) for one in limit.tenants)
-        print_table(("tenant", "allows", "overridden", "held"), rows, folds=("allows", "overridden", "held"))
+        print_table(("tenant", *columns), ((one.tenant_id, *_cells(one)) for one in limit.tenants), folds=columns)
+    if limit.keys:
+        echo("")
+        rows = ((one.whose.removeprefix("key "), *_cells(one)) for one in limit.keys)
+        print_table(("key", *columns), rows, folds=("key", *columns))
+
+
+def _cells(setting: LimitSetting) -> tuple[str, str, str]:
+    return setting.text, _override_text(setting), _hold_text(setting)
 
 
 @limits.command("set")
@@ -100,64 +194,91 @@ def show(*, name: str, tenant: str | None, as_json: bool) -> None:
 @click.option("--burst", metavar="N", help="Calls that may start at once after a quiet time.")
 @click.option("--concurrency", metavar="N", help="Calls that may run at a time, or none.")
 @required_audit_options
-def set_limit(*, name: str, tenant: str | None, by: str, why: str, as_json: bool, **given: str | None) -> None:
+def set_limit(*, name: str, by: str, why: str, as_json: bool, **given: str | None) -> None:
     """Override a limit until it is reset, even across deploys. This can also limit a task that has no limit.
 
     \b
     JSON: {"changed": BOOL, "limit": same as `show`}
     """  # noqa: D301 - click's no-wrap marker
-    values = parse_values(given)
+    part = _Part(tenant=given.pop("tenant"), key=given.pop("key"), key_digest=given.pop("key_digest"))
+    values: dict[str, Any] = parse_values(given)
     if not values:
         raise InvalidInputError("give --rate-limit, --burst or --concurrency")
     with opened() as outbox:
-        changed = outbox.set_limit(name, tenant, by=by, why=why, **values)
-        _print_change(outbox.limit(name, tenant), changed=changed, as_json=as_json)
+        changed = outbox.set_limit(name, by=by, why=why, **part, **values)
+        _print_change(outbox.limit(name, **part), changed=changed, as_json=as_json)
 
 
 @limits.command()
 @_one_limit
 @click.option("--for", "duration", required=True, metavar="DURATION", help="Such as 30m.")
 @required_audit_options
-def hold(*, name: str, tenant: str | None, duration: str, by: str, why: str, as_json: bool) -> None:
+def hold(*, name: str, duration: str, by: str, why: str, as_json: bool, **part: Unpack[_Part]) -> None:
     """Start no calls under a limit for a time. Running calls finish. The JSON is the same as for `set`."""
     with opened() as outbox:
-        outbox.hold_limit(name, duration, tenant, by=by, why=why)
-        _print_change(outbox.limit(name, tenant), changed=True, as_json=as_json)
+        outbox.hold_limit(name, duration, **part, by=by, why=why)
+        _print_change(outbox.limit(name, **part), changed=True, as_json=as_json)
 
 
 @limits.command()
 @_one_limit
 @required_audit_options
-def release(*, name: str, tenant: str | None, by: str, why: str, as_json: bool) -> None:
+def release(*, name: str, by: str, why: str, as_json: bool, **part: Unpack[_Part]) -> None:
     """End the holds that `hold` or a task's hold_limit() put on a limit. The JSON is the same as for `set`."""
     with opened() as outbox:
-        changed, limit = release_and_describe(outbox, name, tenant, by=by, why=why)
+        changed, limit = release_and_describe(outbox, name, part, by=by, why=why)
         _print_change(limit, changed=changed, as_json=as_json)
 
 
 @limits.command()
 @_one_limit
 @required_audit_options
-def reset(*, name: str, tenant: str | None, by: str, why: str, as_json: bool) -> None:
-    """Return to the values in the code, and end the holds. The JSON is the same as for `set`."""
+def reset(*, name: str, by: str, why: str, as_json: bool, **part: Unpack[_Part]) -> None:
+    """Return to the values in the code, end the holds, and forgive debts. The JSON is the same as for `set`."""
+    after = None
     with opened() as outbox:
-        before = outbox.limit(name, tenant)
-        changed = outbox.reset_limit(name, tenant, by=by, why=why)
-        after = next((one for one in outbox.limits(tenant) if one.name == before.name), None)
-    if after is None:
-        print_result({"changed": changed, "limit": None}, f"{before.name} has no limit", as_json=as_json)
-    else:
+        changed = outbox.reset_limit(name, **part, by=by, why=why)
+        with suppress(LimitNotFoundError, InvalidInputError):  # Only the removed override may have named it.
+            after = outbox.limit(name, **part)
+    if after and (after.in_code != "unlimited" or after.state != "active"):
         _print_change(after, changed=changed, as_json=as_json)
+    else:
+        is_whole = all(value is None for value in part.values())
+        text = f"{name} has no limit" if is_whole else f"the unused override of {name} is removed"
+        print_result({"changed": changed, "limit": None}, text, as_json=as_json)
+
+
+@limits.command()
+@required_audit_options
+@json_option
+def unpark(*, by: str, why: str, as_json: bool) -> None:
+    """Prepare a rollback to release 0.6.0, by moving calls to the queues that it claims.
+
+    That release does not see parked calls, or calls with several limits, keys or costs. First stop all workers and
+    senders of this release. The command can be interrupted and repeated.
+
+    \b
+    JSON: {"moved": N}
+    """  # noqa: D301 - click's no-wrap marker
+    with opened() as outbox:
+        moved = rollback.unpark(outbox.store, outbox.runtime, by=by, why=why)
+    text = f"moved {counted(moved, 'call')}; repeat this if a process of this release sends or runs any more"
+    print_result({"moved": moved}, text, as_json=as_json)
 
 
 def _print_change(limit: LimitStatus, *, changed: bool, as_json: bool) -> None:
     setting = limit.setting
-    whose = f" for tenant {setting.tenant_id}" if setting.tenant_id else ""
+    whose = f" for {setting.whose}" if setting.whose else ""
     parts = [f"{limit.name}{whose} is {'now' if changed else 'unchanged:'} {setting.text}"]
     if setting.held_until:
         parts.append(f"it is held {_hold_text(setting)}")
-    if own := [one.tenant_id for one in limit.tenants if one.override not in (None, setting.override)]:
-        parts.append(f"these tenants keep their own overrides: {', '.join(own)}")
+    if setting.debt:
+        parts.append(f"it has a debt of {setting.debt_text}, and waits until {instant_text(setting.next_start_at)}")
+    not_own = (None, setting.override)
+    if own := [one.tenant_id for one in limit.tenants if one.override not in not_own]:
+        parts.append(f"these tenants keep their own overrides: {', '.join(own)}{', ...' * bool(limit.next_after)}")
+    if any(one.override not in not_own for one in limit.keys):
+        parts.append("some keys keep their own overrides, which `outbox limits show` lists")
     print_result({"changed": changed, "limit": asdict(limit)}, "; ".join(parts), as_json=as_json)
 
 

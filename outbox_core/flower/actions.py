@@ -21,6 +21,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.flower.base import ActionRun, Page
 from outbox_core.flower.display import short
 from outbox_core.flower.event_pages import event_filters, event_query
+from outbox_core.flower.limit_pages import limit_part
 from outbox_core.flower.pages import DEAD_FILTERS, find_letters
 from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
@@ -93,8 +94,7 @@ class ActionPage(Page):
             schedule = self.outbox.task_schedule(action.target["schedule"])
             about = {"call": f"{schedule.task}({schedule.arguments})", "when": schedule.when, "state": schedule.state}
         elif scope == "limit":
-            limit = self.outbox.limit(action.target["name"], action.target.get("tenant"))
-            about = {"allows": limit.setting.text, "tasks": ", ".join(task.name for task in limit.tasks)}
+            about = self._about_limit()
         elif action.paused is not None:
             loaded = [name for name, task in self.capp.tasks.items() if is_durable(task)]
             about["warning"] = unknown_scope(
@@ -110,6 +110,17 @@ class ActionPage(Page):
             "rate": DEFAULT_RATE,
             "refresh": int(action.preview is not None and preview is None),
         }
+
+    def _about_limit(self) -> dict[str, object]:
+        limit = self.outbox.limit(self.given("name"), **limit_part(self))
+        setting = limit.setting
+        about = {
+            "key": setting.key is not None and setting.key_label,
+            "allows": setting.text,
+            "debt": setting.debt_text,
+            "tasks": ", ".join(task.name for task in limit.tasks),
+        }
+        return {name: value for name, value in about.items() if value}
 
     async def post(self) -> None:
         """Start the action and show its progress."""
@@ -186,7 +197,7 @@ class ActionPage(Page):
         return _Action(f"{verb.title()} the schedule {schedule.name}", {"schedule": schedule.schedule_id}, back, run)
 
     def _change_limit(self, verb: str) -> _Action:
-        target = {"name": self.given("name"), **self.filters("tenant")}
+        target = {"name": self.given("name"), **limit_part(self)}
         options = parse_values({name: self.given(name) for name in OVERRIDABLE}) if verb == "set" else {}
         if verb == "hold":
             options = {"duration": self.given("duration")}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from outbox_core.engine.limits.charges import Key
 from outbox_core.flower.base import Page
 
 _LOADING_REFRESH_S = 1
@@ -22,10 +23,25 @@ class LimitsPage(Page):
 
 
 class LimitPage(Page):
-    """One limit, for all tenants or for one."""
+    """One limit, as a whole or for one tenant or key."""
 
     template = "limit"
     section = "limits"
 
     def _variables(self) -> dict[str, Any]:
-        return {"limit": self.outbox.limit(self.given("name"), self.given("tenant") or None)}
+        part = limit_part(self)
+        limit = self.outbox.limit(self.given("name"), **part, after=self.given("after"))
+        return {"limit": limit, "target": {"name": limit.name, **part}}
+
+
+def limit_part(page: Page) -> dict[str, Any]:
+    """Return the parameters that select a tenant and a key.
+
+    Links name a key by its digest, because URLs end up in logs. A key that the operator has typed is passed on as
+    text, so that its override can store it, unless a browser would change it in a form.
+    """
+    part = page.filters("tenant", "key_digest")
+    key = page.decode_argument(page.request.arguments.get("key", [b""])[-1], "key")  # `given` would strip spaces.
+    if key:
+        part |= {"key": key} if key.isprintable() else {"key_digest": Key.of(key).digest}
+    return part

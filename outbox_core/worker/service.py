@@ -18,7 +18,7 @@ from outbox_core.errors import OutboxError
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
 from outbox_core.operations.letter_retention import discard_old_letters
-from outbox_core.operations.limits.stale import stale_overrides
+from outbox_core.operations.limits.stale import StalePages, stale_overrides
 from outbox_core.operations.run_retention import REVIEW_INTERVAL, review_runs
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
@@ -70,6 +70,7 @@ class WorkerService:
         self.ticker.add("checks", self._keep_alarms_of_checks, ALARM_ACTIVE_FOR / 3)
         self.ticker.add("overrides", self._report_stale_overrides, ALARM_ACTIVE_FOR / 3)
         self._overrides: Mapping[str, Override] = {}
+        self._stale_pages = StalePages()
         self._polls = ConsumerPolls(outbox, pool)
         self._loops: list[Loop | Watcher[Any]] = [self.ticker.loop, self._polls.loop]
         self._stop_listening: Callable[[], None] = lambda: None
@@ -175,12 +176,14 @@ class WorkerService:
             self.ticker.receive("overrides")
 
     def _report_stale_overrides(self) -> None:
-        """The polls keep a copy of the overrides, so this needs no command."""
+        """The polls keep a copy of the overrides of whole limits, so only those of tenants and keys are read."""
         runtime = self.outbox.runtime
-        in_code = (
-            quota for name in (*runtime.bots.ids(), *runtime.tasks.keys()) for quota in runtime.flow(name).quotas(name)
-        )
-        for finding in stale_overrides(runtime.controls.stored, in_code):
+        names = (*runtime.bots.ids(), *runtime.tasks.keys())
+        in_code = [quota for name in names for quota in runtime.flow(name).quotas(name)]
+        findings = list(stale_overrides(runtime.controls.stored, in_code))
+        if self.outbox.settings.uses_mongo:
+            findings += self._stale_pages.check(self.outbox.store.limit_admin, in_code)
+        for finding in findings:
             runtime.checks.report(finding.check, finding.subject, finding.detail)
 
     def _locate_consumers(self) -> float:

@@ -90,8 +90,8 @@ class WorkerReport:
     """The versions of its app's schedule entries, if it is `periodic`."""
     limits: Mapping[str, Quota] = field(default_factory=dict)
     """The first limit that its code gives to each task and bot. `quotas` has all of them."""
-    other_limits: Mapping[str, Sequence[Quota]] = field(default_factory=dict)
-    """The remaining limits of those that have several. Release 0.6.0 reports none."""
+    other_limits: Mapping[str, Sequence[Quota]] | None = field(default_factory=dict)
+    """The remaining limits of those that have several, or None in release 0.6.0 and earlier."""
     batches: Mapping[str, tuple[int, float]] = field(default_factory=dict)
     """The size of each task's or bot's batches, and the seconds for which one waits."""
     declared: Sequence[str] | None = ()
@@ -129,7 +129,8 @@ class WorkerReport:
     @property
     def quotas(self) -> dict[str, tuple[Quota, ...]]:
         """All the limits that its code gives to each task and bot."""
-        return {bot_id: (first, *self.other_limits.get(bot_id, ())) for bot_id, first in self.limits.items()}
+        others = self.other_limits or {}
+        return {bot_id: (first, *others.get(bot_id, ())) for bot_id, first in self.limits.items()}
 
     @property
     def is_0_5_0_or_older(self) -> bool:

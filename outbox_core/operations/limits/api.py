@@ -4,27 +4,20 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.admin.operator_request import operator_request
-from outbox_core.common.ids import Id, as_id, require_id
-from outbox_core.common.limits import Duration, as_duration, duration_text
-from outbox_core.engine.limits.controls import OVERRIDABLE, Hold, Override
-from outbox_core.engine.limits.quotas import require_rate_for_burst
-from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.common.limits import Duration, as_duration
+from outbox_core.engine.limits.controls import OVERRIDABLE
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
-from outbox_core.events.transaction import retry_transaction
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
-    from outbox_core.admin.operator_request import OperatorRequest
-    from outbox_core.engine.limits.quotas import Quota
-    from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.operations.limits.reading import KnownLimits, LimitStatus
-
-    Operated = tuple[Override | None, Hold | None]
+    from outbox_core.common.ids import Id
+    from outbox_core.operations.limits.changing import LimitChanges
+    from outbox_core.operations.limits.reading import LimitStatus
 
 NO_VALUE = "none"
 """In a command or a form, this removes the rate or the concurrency of a limit."""
@@ -33,134 +26,122 @@ NO_VALUE = "none"
 class LimitMethods(Wiring):
     """`name` is that of a `Limit`, or of a task or bot. If a Limit has a task's name, `task:NAME` selects the task's.
 
-    `tenant` selects one tenant of a limit that is per tenant. Workers apply a change within two seconds. It is audited
-    with `by` and `why`. An unknown name raises LimitNotFoundError.
+    The name of a task with several limits selects its own `rate_limit` and `concurrency`, and is refused if it has
+    none. An unknown name raises LimitNotFoundError.
+
+    `tenant` selects one tenant of a limit that is per tenant, and `key` one key of a limit that is per key. The key ""
+    is that of the calls whose key is None. `key_digest` selects a key whose text is not known.
+
+    Workers apply a change within two seconds. It is audited with `by` and `why`.
     """
 
-    def limits(self, tenant: Id | None = None) -> Sequence[LimitStatus]:
+    def limits(
+        self, tenant: Id | None = None, *, key: Id | None = None, key_digest: str | None = None
+    ) -> Sequence[LimitStatus]:
         """Return each limit, with its use and its waiting calls."""
-        known = self._known_limits()
-        tenant_id = _tenant_id(tenant)
-        return known.describe(known.all(tenant_id), tenant_id)
+        from outbox_core.operations.limits.describing import describe_all
+        from outbox_core.operations.limits.targets import Part
 
-    def limit(self, name: str, tenant: Id | None = None) -> LimitStatus:
-        """Return one limit."""
-        known = self._known_limits()
-        tenant_id = _tenant_id(tenant)
-        return known.describe([known.find(name, tenant_id)], tenant_id)[0]
+        return describe_all(self.store, self.runtime, Part.given(tenant, key, key_digest))
 
-    def set_limit(self, name: str, tenant: Id | None = None, *, by: str, why: str, **values: object) -> bool:
+    def limit(
+        self,
+        name: str,
+        tenant: Id | None = None,
+        *,
+        key: Id | None = None,
+        key_digest: str | None = None,
+        after: str = "",
+    ) -> LimitStatus:
+        """Return one limit. `after` is an earlier result's `next_after`, and selects the next page of overrides."""
+        from outbox_core.operations.limits.describing import describe_one
+        from outbox_core.operations.limits.targets import Part
+
+        return describe_one(self.store, self.runtime, name, Part.given(tenant, key, key_digest), after)
+
+    def set_limit(
+        self,
+        name: str,
+        tenant: Id | None = None,
+        *,
+        key: Id | None = None,
+        key_digest: str | None = None,
+        by: str,
+        why: str,
+        **values: object,
+    ) -> bool:
         """Override `rate_limit`, `burst` or `concurrency` until `reset_limit`. None removes one.
 
         Returns False if the override had these values already, and the code's have not changed since.
         """
         if not values or values.keys() - set(OVERRIDABLE):
             raise InvalidInputError(f"give one or more of {', '.join(OVERRIDABLE)}")
-        request = operator_request(by, why, self.runtime.entropy.token())
-        tenant_id = _tenant_id(tenant)
-        known = self._known_limits()
-        quota = known.find(name, tenant_id)
-        wanted = known.controls.applied(quota, tenant_id).changed(values)
-        if values.get("burst"):
-            require_rate_for_burst(wanted)
-        now = self.store.maintenance.now()
+        return self._limit_changes(tenant, key, key_digest, by, why).override(name, values)
 
-        def change(override: Override | None, hold: Hold | None) -> Operated:
-            merged = {**(override.values if override else {}), **{name: getattr(wanted, name) for name in values}}
-            replaced = {**(override.replaced if override else {}), **{name: getattr(quota, name) for name in values}}
-            if override and merged == override.values and replaced == override.replaced:
-                return override, hold
-            return Override(merged, request.by, request.why, now, replaced), hold
-
-        return self._operate(quota, tenant_id, "set", request, change, to=wanted.text())
-
-    def hold_limit(self, name: str, duration: Duration, tenant: Id | None = None, *, by: str, why: str) -> None:
+    def hold_limit(
+        self,
+        name: str,
+        duration: Duration,
+        tenant: Id | None = None,
+        *,
+        key: Id | None = None,
+        key_digest: str | None = None,
+        by: str,
+        why: str,
+    ) -> None:
         """Let nothing start under a limit for this long. This replaces an operator's earlier hold."""
         length = as_duration(duration, "duration")
         if length <= timedelta(0):
             raise InvalidInputError("duration: must be above 0; to end a hold, release the limit")
-        request = operator_request(by, why, self.runtime.entropy.token())
-        tenant_id = _tenant_id(tenant)
-        known = self._known_limits()
-        quota = known.find(name, tenant_id)
-        if not known.controls.restricts(quota):
-            raise InvalidInputError(f"{quota.name} has no limit to hold; use `outbox tasks pause`")
-        hold = Hold(self.store.maintenance.now() + length, f"{request.by}: {request.why}")
+        self._limit_changes(tenant, key, key_digest, by, why).hold(name, length)
 
-        def change(override: Override | None, _hold: Hold | None) -> Operated:
-            return override, hold
-
-        self._operate(quota, tenant_id, "held", request, change, duration=duration_text(length))
-
-    def release_limit(self, name: str, tenant: Id | None = None, *, by: str, why: str) -> bool:
-        """End the holds of operators and tasks. Without `tenant`, end those of all. False if there was none."""
-        return self._restore(name, tenant, operator_request(by, why, self.runtime.entropy.token()), reset=False)
-
-    def reset_limit(self, name: str, tenant: Id | None = None, *, by: str, why: str) -> bool:
-        """Release a limit, and remove its override. Tenants keep their own overrides. False if nothing changed."""
-        return self._restore(name, tenant, operator_request(by, why, self.runtime.entropy.token()), reset=True)
-
-    def _known_limits(self) -> KnownLimits:
-        from outbox_core.operations.limits.reading import KnownLimits
-
-        return KnownLimits(self.store, self.runtime)
-
-    def _restore(self, name: str, tenant: Id | None, request: OperatorRequest, *, reset: bool) -> bool:
-        """Holds end after the audit, because a transaction must not lock the limiters. A repeated call ends them."""
-        from outbox_core.operations.limits.reading import tenants_of
-
-        tenant_id = _tenant_id(tenant)
-        known = self._known_limits()
-        quota = (known.unused_override(name, tenant_id) if reset else None) or known.find(name, tenant_id)
-        holds = known.controls.holds
-        tenant_ids = [tenant_id] if tenant_id else ["", *tenants_of(quota, holds)]
-        held = [key for key in map(quota.limiter_key, tenant_ids) if key in holds]
-        if not (held or (reset and quota.limiter_key(tenant_id) in known.controls.overrides)):
-            return False
-
-        def change(override: Override | None, _hold: Hold | None) -> Operated:
-            return None if reset else override, None
-
-        self._operate(quota, tenant_id, "reset" if reset else "released", request, change, holds=str(len(held)))
-        self.store.limiters.release(held)
-        return True
-
-    def _operate(
+    def release_limit(
         self,
-        quota: Quota,
-        tenant_id: str,
-        action: str,
-        request: OperatorRequest,
-        change: Callable[[Override | None, Hold | None], Operated],
-        **detail: str,
+        name: str,
+        tenant: Id | None = None,
+        *,
+        key: Id | None = None,
+        key_digest: str | None = None,
+        by: str,
+        why: str,
     ) -> bool:
-        """Write and audit a change in one transaction. A limit across tenants is audited under the default tenant."""
-        limiters = self.store.limiters
-        owner = self.store.tenant(tenant_id or DEFAULT_TENANT)
-        key = quota.limiter_key(tenant_id)
+        """End the holds of operators and tasks. Without a tenant or key, end those of all. False if there was none."""
+        return self._limit_changes(tenant, key, key_digest, by, why).release(name)
 
-        def attempt(opened: OutboxTransaction) -> bool:
-            old = limiters.operated(key, opened.transaction)
-            new = change(*old)
-            if new == old and action == "set":
-                return False
-            limiters.operate(key, *new, opened.transaction)
-            owner.audit.note(f"limit:{action}", quota.name, request, opened.transaction, **detail)
-            return True
+    def reset_limit(
+        self,
+        name: str,
+        tenant: Id | None = None,
+        *,
+        key: Id | None = None,
+        key_digest: str | None = None,
+        by: str,
+        why: str,
+    ) -> bool:
+        """Release a limit, forgive its debts, and remove its override. Its tenants and keys keep their own overrides.
 
-        return retry_transaction(owner, self.runtime, attempt)
+        Returns False if nothing changed.
+        """
+        return self._limit_changes(tenant, key, key_digest, by, why).reset(name)
+
+    def _limit_changes(self, tenant: Id | None, key: object, key_digest: object, by: str, why: str) -> LimitChanges:
+        from outbox_core.operations.limits.changing import LimitChanges
+        from outbox_core.operations.limits.targets import Part
+
+        request = operator_request(by, why, self.runtime.entropy.token())
+        return LimitChanges(self.store, self.runtime, Part.given(tenant, key, key_digest), request)
 
 
 def release_and_describe(
-    outbox: LimitMethods, name: str, tenant: Id | None, *, by: str, why: str
+    outbox: LimitMethods, name: str, part: Mapping[str, Any], *, by: str, why: str
 ) -> tuple[bool, LimitStatus]:
-    """Release a limit. Return whether it was held, and its status afterwards."""
-    before = outbox.limit(name, tenant)
-    changed = outbox.release_limit(name, tenant, by=by, why=why)
+    """Release a limit, or the tenant and key in `part`. Return whether it was held, and its status afterwards."""
+    before = outbox.limit(name, **part)
+    changed = outbox.release_limit(name, **part, by=by, why=why)
     try:
-        after = outbox.limit(name, tenant)
+        after = outbox.limit(name, **part)
     except LimitNotFoundError:  # A webhook's endpoint is listed only while it is held.
-        after = replace(before, setting=replace(before.setting, held_until=None, held_by=""))
+        after = replace(before, setting=replace(before.setting, held_until=None, held_by="", next_start_at=None))
     return changed, after
 
 
@@ -176,7 +157,3 @@ def parse_values(given: Mapping[str, str | None]) -> dict[str, object]:
             is_count = name != "rate_limit" and text.isascii() and text.isdigit()
             values[name] = int(text[:20]) if is_count else text
     return values
-
-
-def _tenant_id(tenant: Id | None) -> str:
-    return "" if tenant is None else require_id(as_id(tenant), "tenant")

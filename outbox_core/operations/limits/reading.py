@@ -1,20 +1,20 @@
-"""Find the limits that workers have reported, and describe their use."""
+"""Find the limits that workers have reported, and define their descriptions for operators."""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from dataclasses import dataclass
-from datetime import timedelta
+from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import is_built_in, split_key, task_bot_id
-from outbox_core.engine.limits.quotas import SHARED, Quota
-from outbox_core.engine.model.stored_queues import ENDPOINT, limiter_key
+from outbox_core.common.ids import is_built_in, task_bot_id
+from outbox_core.engine.limits.quotas import SHARED, Quota, limit_of
+from outbox_core.engine.model.stored_queues import ENDPOINT
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
+from outbox_core.operations.limits.targets import Part, Target
 from outbox_core.tasks.display import similar_names
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.limits.controls import Controls, Override
@@ -22,7 +22,11 @@ if TYPE_CHECKING:
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 
-_MAX_TENANTS = 100
+MAX_HELD = 10_000
+"""The most holds of one limit's tenants and keys that are counted."""
+
+_CHECKED_OVERRIDES = 25_000
+_LONG_DEBT_S = 60
 OF_TASK = "task:"
 """Before a name, this selects the limit of that task or bot, even if a `Limit` has the same name."""
 
@@ -38,7 +42,11 @@ class TaskUse:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitSetting:
-    """What applies to one tenant or, if `tenant_id` is "", to all. `text` has the values in words."""
+    """What applies to one tenant and key. An empty `tenant_id` or `key_digest` means all. `text` describes the values.
+
+    `key` is the plain key, or None if no call or override has it. `debt` is the cost that is owed beyond the burst,
+    which the rate pays in `debt_s` seconds. The rate and the holds allow no start before `next_start_at`.
+    """
 
     tenant_id: str
     text: str
@@ -48,14 +56,53 @@ class LimitSetting:
     override: Override | None
     held_until: datetime | None
     held_by: str
+    key: str | None = None
+    key_digest: str = ""
+    debt: float = 0.0
+    debt_s: float = 0.0
+    next_start_at: datetime | None = None
+
+    @property
+    def key_label(self) -> str:
+        """The key in quotes and with escapes, so that it cannot be mistaken for other text, or else its digest."""
+        return self.key_digest if self.key is None else repr(self.key)
+
+    @property
+    def whose(self) -> str:
+        """The tenant and the key in words, or "" for a whole limit."""
+        tenant = self.tenant_id and f"tenant {self.tenant_id}"
+        key = self.key_digest and f"key {self.key_label}"
+        return " and ".join(filter(None, [tenant, key]))
+
+    @property
+    def debt_text(self) -> str:
+        """The debt as a rounded number, or "" if there is none."""
+        if self.debt >= 1:
+            return f"{self.debt:,.0f}"
+        return f"{self.debt:.2g}" if self.debt else ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyUse:
+    """The running and the due waiting calls of one key or tenant. With `has_more`, not all were counted."""
+
+    setting: LimitSetting
+    running: int
+    waiting: int
+    has_more: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitStatus:
     """A limit and its use. It is `shared` if it is a `Limit`, and otherwise has the name of its task or bot.
 
-    `in_code` describes it without overrides. `started` counts the starts of the last `started_within_s` seconds.
-    `tenants` has up to 100 of those with an override or a hold of their own, and `held_tenants` counts the latter.
+    `in_code` describes it without overrides. `started` counts the starts of the last `started_within_s` seconds. With
+    `started_is_minimum` there may have been more, as when the limiter of an idle tenant or key has been deleted.
+
+    `tenants` and `keys` have a page of those with an override of their own, and `next_after` selects the next page. The
+    first page also has up to 100 that are only held. `held_tenants` and `held_keys` count up to MAX_HELD holds.
+
+    `busiest` has the keys or tenants with the most calls. With `busiest_is_sample`, they were chosen from a sample.
     """
 
     name: str
@@ -70,16 +117,38 @@ class LimitStatus:
     started_within_s: int
     held_tenants: int
     tenants: Sequence[LimitSetting]
+    per_key: bool = False
+    started_is_minimum: bool = False
+    held_keys: int = 0
+    keys: Sequence[LimitSetting] = ()
+    next_after: str | None = None
+    busiest: Sequence[KeyUse] = ()
+    busiest_is_sample: bool = False
 
     @property
     def state(self) -> str:
-        """Whether it is held or overridden, in a few words."""
+        """Whether it is held, overridden or deep in debt, in a few words."""
         if self.name.startswith(ENDPOINT) and self.setting.held_until:
             return f"held by {self.setting.held_by}"  # An endpoint's name is a digest, so its state names the host.
-        held = "held" if self.setting.held_until else ""
-        tenants = f"{self.held_tenants:,} tenant{'s' * (self.held_tenants > 1)} held" if self.held_tenants else ""
-        is_overridden = any(one.override for one in (self.setting, *self.tenants))
-        return ", ".join(filter(None, [held, tenants, "overridden" if is_overridden else ""])) or "active"
+        is_overridden = any(one.override for one in (self.setting, *self.tenants, *self.keys))
+        words = [
+            "held" if self.setting.held_until else "",
+            _held_text(self.held_tenants, "tenant"),
+            _held_text(self.held_keys, "key"),
+            "overridden" if is_overridden else "",
+            "in debt" if self.setting.debt_s > _LONG_DEBT_S else "",
+        ]
+        return ", ".join(filter(None, words)) or "active"
+
+    @property
+    def started_text(self) -> str:
+        """The recent starts in words."""
+        return f"{'at least ' * self.started_is_minimum}{self.started:,} in the last {self.started_within_s} s"
+
+
+def _held_text(count: int, noun: str) -> str:
+    more = " or more" if count >= MAX_HELD else ""
+    return f"{count:,}{more} {noun}{'s' * (count > 1)} held" if count else ""
 
 
 def declared_quotas(own: Mapping[str, tuple[Quota, ...]], workers: Sequence[Worker]) -> dict[str, tuple[Quota, ...]]:
@@ -100,109 +169,106 @@ class KnownLimits:
         workers = store.workers.all()
         self._store = store
         self._tasks = {*runtime.tasks.keys(), *(name for worker in workers for name in worker.tasks)}
-        self._by_task = {name: all_[0] for name, all_ in declared_quotas(runtime.declared_quotas(), workers).items()}
-        self.controls = store.limiters.controls()
-        self._by_key = _controlled(self.controls) | {quota.key: quota for quota in self._by_task.values()}
+        self._by_task = declared_quotas(runtime.declared_quotas(), workers)
+        self._declared = {quota.key: quota for quotas in self._by_task.values() for quota in quotas}
 
-    def find(self, name: object, tenant_id: str) -> Quota:
-        """Return the limit with a name, or that of the task or bot with it. A durable task may have no values."""
-        bot_id = task_bot_id(str(name).removeprefix(OF_TASK))
-        shared = self._by_key.get(SHARED + str(name))
-        quota = shared or self._by_task.get(bot_id) or self._by_key.get(bot_id) or self._by_key.get(str(name))
-        if quota is None and (bot_id not in self._tasks or is_built_in(bot_id)):
-            near = similar_names(bot_id, {*self._tasks, *self._by_task, *(one.name for one in self._by_key.values())})
-            advice = f"did you mean {' or '.join(near)}?" if near else "`outbox limits` lists the known limits"
-            raise LimitNotFoundError(f"no limit or durable task named {name!r:.200} is known; {advice}")
-        quota = quota or Quota(bot_id)
-        if tenant_id and not quota.per_tenant:
-            raise InvalidInputError(f"tenant: the limit {quota.name} is not per tenant")
-        return quota
+    @cached_property
+    def polled(self) -> Controls:
+        """The overrides and holds of whole limits, and those that release 0.6.0 has stored for tenants."""
+        return self._store.limiters.controls()
 
-    def unused_override(self, name: object, tenant_id: str) -> Quota | None:
-        """Return a task's former own limit, if it has an override although the task now has a `Limit`."""
-        bot_id = task_bot_id(str(name).removeprefix(OF_TASK))
-        former = self._by_key.get(bot_id)
-        current = self._by_task.get(bot_id)
-        if former is None or current is None or not current.is_shared or SHARED + str(name) in self._by_key:
-            return None
-        return former if former.limiter_key(tenant_id) in self.controls.overrides else None
+    @cached_property
+    def controls(self) -> Controls:
+        """Those, and as many overrides of each limit's tenants and keys as a check may read."""
+        overrides = dict(self.polled.overrides)
+        for quota in self._declared.values():
+            if quota.is_divided:
+                page = self._store.limit_admin.overrides_below(quota.key, "", _CHECKED_OVERRIDES)
+                overrides |= {key: override for key, override in page.items() if override}
+        return replace(self.polled, overrides=overrides)
+
+    @cached_property
+    def _controlled(self) -> dict[str, Quota]:
+        """The limits that have an override or a hold, each divided like the smallest part that was found."""
+        divided = self._store.limit_admin.controlled(self._store.maintenance.estimated_now())
+        keys = sorted([*self.polled.overrides, *self.polled.holds, *divided], key=len)
+        return {limit_of(key): Part.of_limiter(key).dividing(Quota(limit_of(key))) for key in keys}
+
+    @cached_property
+    def _by_key(self) -> dict[str, Quota]:
+        return self._controlled | self._declared
+
+    def find(self, name: object, part: Part) -> Target:
+        """Return a part of the limit with a name, or of that of the task or bot with it."""
+        quota = self._named(str(name))
+        if mismatch := part.mismatch(quota):
+            raise InvalidInputError(mismatch)
+        return Target(quota, part)
+
+    def _named(self, name: str) -> Quota:
+        """A durable task may have a limit without values."""
+        if shared := self._declared.get(SHARED + name) or self._controlled.get(SHARED + name):
+            return shared
+        bot_id = task_bot_id(name.removeprefix(OF_TASK))
+        if bot_id in self._by_task:
+            return self._of_task(bot_id)
+        if former := self._controlled.get(bot_id) or self._controlled.get(name):
+            return former
+        if bot_id in self._tasks and not is_built_in(bot_id):
+            return Quota(bot_id)
+        near = similar_names(bot_id, {*self._tasks, *self._by_task, *(one.name for one in self._by_key.values())})
+        advice = f"did you mean {' or '.join(near)}?" if near else "`outbox limits` lists the known limits"
+        raise LimitNotFoundError(f"no limit or durable task named {name!r:.200} is known; {advice}")
+
+    def _of_task(self, bot_id: str) -> Quota:
+        """Return a task's only limit, or else its own, which comes first and is listed under its name."""
+        first, *others = quotas = self._by_task[bot_id]
+        if others and first.is_shared:
+            names = ", ".join(quota.name for quota in quotas)
+            raise InvalidInputError(f"{bot_id} has several limits; name one of them: {names}")
+        return first
+
+    def find_to_reset(self, name: object, part: Part) -> Target:
+        """Like `find`, but prefer an override that the code no longer uses, so that it can be removed.
+
+        Its task may have a `Limit` now, or its limit may no longer be per tenant or per key.
+        """
+        key = SHARED + str(name)
+        if key not in self._declared and key not in self._controlled:
+            key = task_bot_id(str(name).removeprefix(OF_TASK))
+        declared = self._declared.get(key)
+        if declared is None or part.mismatch(declared):
+            unused = Target(part.dividing(Quota(key)), part)
+            if unused.limiter_key in self._store.limiters.controls_of([unused.limiter_key]).overrides:
+                return unused
+        return self.find(name, part)
 
     def in_code(self) -> list[Quota]:
-        """Return the limit of each task and bot without its overrides. That of a durable task may have no values."""
-        return [self._by_task.get(name) or Quota(name) for name in {*self._tasks, *self._by_task}]
+        """Return the limits of the tasks and bots without overrides. That of a durable task may have no values."""
+        return [*self._declared.values(), *map(Quota, self._tasks.difference(self._by_task))]
 
-    def all(self, tenant_id: str) -> list[Quota]:
-        """Return the limits by name. For a tenant, return only those that are per tenant."""
-        found = (quota for quota in self._by_key.values() if quota.per_tenant or not tenant_id)
-        return sorted(found, key=lambda quota: quota.name)
+    def all(self, part: Part) -> list[Target]:
+        """Return this part of each limit that has it, by name."""
+        found = (quota for quota in self._by_key.values() if not part.mismatch(quota))
+        return [Target(quota, part) for quota in sorted(found, key=lambda quota: quota.name)]
 
-    def describe(self, quotas: Sequence[Quota], tenant_id: str) -> list[LimitStatus]:
-        """Read the use of limits by one tenant or, for "", by all."""
-        now = self._store.maintenance.now()
-        since = now.replace(second=0, microsecond=0) - timedelta(minutes=1)
-        starts = self._store.limiters.starts(since)
-        uses = defaultdict(list)
-        for use in self._store.limiters.use(tenant_id or None):
-            uses[limiter_key(use.queue)].append(use)
-        statuses = []
-        for quota in quotas:
-            tasks = [
-                TaskUse(
-                    name=name,
-                    running=sum(one.running for one in uses[name]),
-                    waiting=sum(one.waiting for one in uses[name]),
-                )
-                for name in self._names_under(quota)
-            ]
-            overridden = sorted(tenants_of(quota, self.controls.overrides)) if not tenant_id else []
-            held = sorted(tenants_of(quota, self.controls.holds)) if not tenant_id else []
-            listed = list(dict.fromkeys([*overridden, *held]))[:_MAX_TENANTS]
-            counted = [tenant_id] if tenant_id else ["", *tenants_of(quota, starts)]
-            statuses.append(
-                LimitStatus(
-                    name=OF_TASK + quota.key if SHARED + quota.key in self._by_key else quota.name,
-                    shared=quota.is_shared,
-                    per_tenant=quota.per_tenant,
-                    in_code=quota.text(),
-                    setting=self._setting(quota, tenant_id, now),
-                    tasks=tasks,
-                    running=sum(task.running for task in tasks),
-                    waiting=sum(task.waiting for task in tasks),
-                    started=sum(starts.get(quota.limiter_key(one), 0) for one in counted),
-                    started_within_s=round((now - since).total_seconds()),
-                    held_tenants=len(held),
-                    tenants=[self._setting(quota, one, now) for one in listed],
-                )
-            )
-        return statuses
+    def listed_name(self, quota: Quota) -> str:
+        """Return the name that selects a limit."""
+        return OF_TASK + quota.key if SHARED + quota.key in self._by_key else quota.name
 
-    def _names_under(self, quota: Quota) -> list[str]:
+    def has_controls(self, quota: Quota) -> bool:
+        """Return whether a limit, or any of its tenants and keys, has an override or a hold."""
+        return quota.key in self._controlled
+
+    def names_under(self, quota: Quota) -> list[str]:
+        """Return the tasks and bots that have a limit."""
         if not quota.is_shared:
             return [quota.key]
-        return sorted(name for name, declared in self._by_task.items() if declared.key == quota.key)
+        return sorted(name for name, quotas in self._by_task.items() if any(one.key == quota.key for one in quotas))
 
-    def _setting(self, quota: Quota, tenant_id: str, now: datetime) -> LimitSetting:
-        applied = self.controls.applied(quota, tenant_id)
-        hold = self.controls.hold(quota, tenant_id)
-        overrides = self.controls.overrides
-        return LimitSetting(
-            tenant_id=tenant_id,
-            text=applied.text(),
-            rate_limit=applied.rate_limit,
-            burst=applied.burst,
-            concurrency=applied.concurrency,
-            override=overrides.get(quota.limiter_key(tenant_id)) or overrides.get(quota.key),
-            held_until=hold.until if hold.until > now else None,
-            held_by=hold.by if hold.until > now else "",
-        )
-
-
-def tenants_of(quota: Quota, keys: Iterable[str]) -> list[str]:
-    """Return the tenants whose limiters of a limit are among these keys."""
-    parts = map(split_key, keys if quota.per_tenant else ())
-    return [one[0] for one in parts if len(one) > 1 and one[-1] == quota.key]
-
-
-def _controlled(controls: Controls) -> dict[str, Quota]:
-    parts = sorted(map(split_key, (*controls.overrides, *controls.holds)), key=len)
-    return {one[-1]: Quota(one[-1], per_tenant=len(one) > 1) for one in parts}
+    def held_below(self, target: Target, now: datetime, limit: int) -> list[str]:
+        """Return the limiters with about the first `limit` holds of a target's tenants and keys."""
+        if target.part.digest:
+            return []
+        held = self._store.limit_admin.held_below(target.limiter_key, now, limit)
+        return sorted({*held, *filter(target.is_above, self.polled.holds)})

@@ -7,24 +7,47 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import Finding
-from outbox_core.common.ids import split_key
+from outbox_core.engine.limits.controls import Controls
+from outbox_core.engine.limits.quotas import limit_of
+from outbox_core.operations.limits.targets import Part
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from outbox_core.engine.limits.controls import Controls, Override
+    from outbox_core.admin.limit_store import LimitAdmin
+    from outbox_core.engine.limits.controls import Override
     from outbox_core.engine.limits.quotas import Quota
+
+_PAGE = 100
+
+
+class StalePages:
+    """A worker's check of the overrides of tenants and keys, which reads one page of each limit at a time."""
+
+    def __init__(self) -> None:
+        self._after: dict[str, str] = {}
+
+    def check(self, store: LimitAdmin, in_code: Iterable[Quota]) -> Iterator[Finding]:
+        """Yield the findings of the next pages. A page with any is read again next time, so that its alarm lasts."""
+        for quota in {quota for quota in in_code if quota.is_divided}:
+            page = store.overrides_below(quota.key, self._after.get(quota.key, ""), _PAGE)
+            intact = {key: override for key, override in page.items() if override}
+            if finding := next(stale_overrides(Controls(intact), [quota]), None):
+                yield finding
+            else:
+                self._after[quota.key] = max(page) if len(page) == _PAGE else ""
 
 
 def stale_overrides(controls: Controls, in_code: Iterable[Quota]) -> Iterator[Finding]:
     """Yield a finding for each stale override. `in_code` has the limits of all known tasks, even the empty ones."""
     quotas = {quota.key: quota for quota in in_code}
     for key, override in controls.overrides.items():
-        *tenant, limit_key = split_key(key)
-        quota = quotas.get(limit_key)
-        if quota is None or (tenant and not quota.per_tenant) or not _is_stale(override, quota):
+        part = Part.of_limiter(key)
+        quota = quotas.get(limit_of(key))
+        if quota is None or part.mismatch(quota) or not _is_stale(override, quota):
             continue
-        whose = f" for tenant {tenant[0]}" if tenant else ""
+        whose = f" for tenant {part.tenant_id}" if part.tenant_id else ""
+        whose += f" for the key with the digest {part.digest}" if part.digest else ""
         applied = quota.changed(override.values)
         detail = f"the limit {quota.name} is {quota.text()} in the code, but its override{whose} is {applied.text()}"
         yield Finding(Check.STALE_OVERRIDE, quota.name, detail)

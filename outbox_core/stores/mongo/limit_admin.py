@@ -14,7 +14,7 @@ from outbox_core.common.ids import join_key, split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.common.scanning import note_scanned
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
-from outbox_core.engine.limits.limiters import Limiter, QueueUse
+from outbox_core.engine.limits.limiters import MAX_COUNTED, Limiter, QueueUse
 from outbox_core.engine.limits.limiters_codec import IDLE_AT, LIMITERS, OPERATED, decode_override, starts_since
 from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.limits.lines_mongo import waking
@@ -48,8 +48,8 @@ _HAS_OVERRIDE = {"override.at": {"$exists": True}}
 _SAMPLED_FIRST = 1_000
 """A sample is complete unless a stored queue has more running or more waiting calls than this."""
 
-_STRETCHES = 10
-_SAMPLED_PER_STRETCH = 100
+_STRETCHES = 20
+_SAMPLED_PER_STRETCH = 50
 _SAMPLED_FIELDS = ["tenant_id", "not_before", CHARGES]
 _MOVED_PER_WRITE = 1_000
 _STARTS_FIELDS = ["minute", "starts", "earlier_starts"]
@@ -123,6 +123,10 @@ class MongoLimitAdmin:
         with translated():
             return list(self._limiters.find(query, fields, limit=limit, batch_size=limit + 1, **options))
 
+    def queues(self) -> Sequence[str]:
+        live = {"queue": {"$gt": ""}, "state": {"$in": LIVE_STATES}}
+        return distinct_values(self._database, "queue", live, "queued")
+
     def sample(self, queues: Collection[str], tenant_id: str, now: datetime) -> CallSample:
         calls: dict[object, SampledCall] = {}
         is_complete = True
@@ -139,19 +143,29 @@ class MongoLimitAdmin:
         return CallSample(list(calls.values()), is_complete)
 
     def _later(self, query: Document, after: datetime) -> list[Document]:
-        """Read the newest calls and some at even intervals, because the calls of one key are often sent together."""
+        """Read the newest calls, and stretches at even distances, because one key's calls are often sent together.
+
+        The calls between two stretches are skipped in the index, without reading their documents.
+        """
+        with translated():
+            count = self._effects.count_documents(query, limit=MAX_COUNTED, hint="due")
+        distance = max(1, (count - _SAMPLED_FIRST) // _STRETCHES)
         found = self._sampled(query, _SAMPLED_PER_STRETCH, order=-1)
-        newest = found[0]["not_before"] if found else after
-        interval = (newest - after) / _STRETCHES
-        for number in range(1, _STRETCHES):
-            stretch = {**query["not_before"], "$gte": after + number * interval}
-            found += self._sampled({**query, "not_before": stretch}, _SAMPLED_PER_STRETCH)
+        skip = distance
+        for _ in range(_STRETCHES):
+            later = {**query, "not_before": {**query["not_before"], "$gte": after}}
+            stretch = self._sampled(later, _SAMPLED_PER_STRETCH, skip=skip)
+            if not stretch:
+                break
+            found += stretch
+            skip = skip + distance if stretch[0]["not_before"] == after else distance
+            after = stretch[0]["not_before"]
         return found
 
-    def _sampled(self, query: Document, limit: int, order: int = 1) -> list[Document]:
-        options: Document = {"hint": "due", "sort": [("not_before", order)], "limit": limit, "batch_size": limit + 1}
+    def _sampled(self, query: Document, limit: int, order: int = 1, skip: int = 0) -> list[Document]:
         with translated():
-            return list(self._effects.find(query, _SAMPLED_FIELDS, **options))
+            cursor = self._effects.find(query, _SAMPLED_FIELDS, skip=skip, limit=limit, batch_size=limit + 1)
+            return list(cursor.hint("due").sort([("not_before", order)]))
 
     def use(self, queue: str, tenant_id: str, limit_key: str, now: datetime, limit: int) -> QueueUse:
         def count(query: Document, index: str) -> int:
@@ -172,8 +186,7 @@ class MongoLimitAdmin:
         return ()
 
     def marked_calls(self) -> Iterator[Mapping[str, Sequence[str]]]:
-        live = {"queue": {"$gt": ""}, "state": {"$in": LIVE_STATES}}
-        marked = list(filter(_is_marked, distinct_values(self._database, "queue", live, "queued")))
+        marked = list(filter(_is_marked, self.queues()))
         for state in (*UNFINISHED, State.FAILED):
             query = {"state": state.value, **({"queue": {"$in": marked}} if state in LIVE else {})}
             index = "queued" if state in LIVE else STATE_INDEX[state]

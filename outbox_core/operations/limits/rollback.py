@@ -1,0 +1,53 @@
+"""Prepare a rollback to release 0.6.0, which claims no parked call, and none with several limits, keys or costs."""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.errors import DefinitiveError
+from outbox_core.events.transaction import retry_transaction
+
+if TYPE_CHECKING:
+    from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Store
+
+_NAMED_WORKERS = 5
+
+
+def unpark(store: Store, runtime: Runtime, *, by: str, why: str) -> int:
+    """Move those calls to the stored queues that release 0.6.0 claims, and return their number.
+
+    Each call moves with one write, so this can be interrupted and repeated. Raises DefinitiveError while a worker of a
+    later release is alive, because it would park the calls again.
+    """
+    request = operator_request(by, why, runtime.entropy.token())
+    _require_no_parking_worker(store)
+    pages = store.limit_admin.marked_calls()
+    first = next(pages, None)
+    if first is None:
+        return 0
+    owner = store.tenant(DEFAULT_TENANT)
+
+    def note(opened: OutboxTransaction) -> None:
+        owner.audit.note("limit:unparked", "limits", request, opened.transaction)
+
+    retry_transaction(owner, runtime, note)
+    moved = 0
+    for page in chain([first], pages):
+        for queue, effect_ids in page.items():
+            moved += store.limit_admin.unmark(queue, effect_ids)
+    return moved
+
+
+def _require_no_parking_worker(store: Store) -> None:
+    names = [worker.name for worker in store.workers.all() if worker.alive and worker.other_limits is not None]
+    if names:
+        listed = ", ".join(names[:_NAMED_WORKERS]) + (", ..." if len(names) > _NAMED_WORKERS else "")
+        raise DefinitiveError(
+            f"workers that are newer than release 0.6.0 would park the calls again ({listed}); "
+            "stop them first, and wait 30 seconds for any that was killed"
+        )
