@@ -23,7 +23,7 @@ LONG_IDLE_S = 12
 """Time for workers to reach their longest intervals between polls."""
 
 _APP = "benchmarks.cost_app"
-_PREPARE = f"import outbox_core, {_APP} as cost; cost.app.outbox.ensure_schema(); print(outbox_core.__file__)"
+_PREPARE = "import outbox_core, {app} as cost; cost.app.outbox.ensure_schema(); print(outbox_core.__file__)"
 _WARM_UP_JOB_S = 0.3
 
 
@@ -43,7 +43,9 @@ def sources(bench: Bench) -> dict[str, Path]:
 
 
 @contextmanager
-def durable_pool(bench: Bench, source: Path = ROOT, *, subscriber: bool) -> Iterator[tuple[Pool, OutboxStage]]:
+def durable_pool(
+    bench: Bench, source: Path = ROOT, *, subscriber: bool = False, app: str = _APP
+) -> Iterator[tuple[Pool, OutboxStage]]:
     """Start servers and a sender. The package in `source` creates its own indexes, in a new database."""
     with bench.folder("cost") as folder, outbox_stage(folder) as stage, ExitStack() as stack:
         environment = stage.environment
@@ -53,10 +55,11 @@ def durable_pool(bench: Bench, source: Path = ROOT, *, subscriber: bool) -> Iter
         )
         if subscriber:
             environment["BENCH_SUBSCRIBER"] = "1"
-        imported = subprocess.check_output([sys.executable, "-c", _PREPARE], cwd=source, env=environment, text=True)
+        prepare = [sys.executable, "-c", _PREPARE.format(app=app)]
+        imported = subprocess.check_output(prepare, cwd=source, env=environment, text=True)
         if not source.samefile(Path(imported).parents[1]):
             raise RuntimeError(f"the app imported {imported.strip()} instead of the package in {source}")
-        system = Pool("durable", environment, folder, stack, _APP, cwd=source)
+        system = Pool("durable", environment, folder, stack, app, cwd=source)
         system.servers = stage.servers
         system.mongo = stage.observer
         yield system, stage

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from benchmarks.bench import Table
+from benchmarks.cases.limits import WORKLOADS
 from benchmarks.figures import number, ratios
 
 
@@ -129,6 +130,33 @@ _COSTS = (
 )
 """Each cost's name, its required limit, the limit to aim for, and its figure."""
 
+
+def _limits(case: str, *path: str) -> Callable[[dict[str, Any]], float]:
+    return _figure(f"limits-{case}", *path, "median")
+
+
+_LIMITS = (
+    *(
+        Target(f"share of the rate used: {name}", 0.9, None, _limits("share", name))
+        for name in ("whole limit", "limit by key", "two limits")
+    ),
+    Target("share of the rate used: estimates too high", 0.7, None, _limits("share", "estimates too high")),
+    *(
+        Target(f"share beside 100,000 calls of a full key, {limits}, {when}", 0.7, None, _limits(case, when))
+        for case, limits in (("parking", "one limit"), ("parking-two", "two limits"))
+        for when in ("while parking", "once parked")
+    ),
+    Target("seconds to pass 100,000 calls of a full key", None, 5, _limits("passing", "longest wait")),
+    Target("the same with two keyed limits", None, 15, _limits("passing-two", "longest wait")),
+    Target("aim: seconds to start amid 100,000 full keys", None, 30, _limits("middle", "longest wait")),
+    Target("documents for a call beside 100,000 parked keys vs 10", None, 2, _limits("claim", "ratio of documents")),
+    Target("idle reads with 20,000 overrides vs none", None, 1.1, _limits("overrides", "ratio of their sums")),
+    *(
+        Target(f"commands per call vs the release: {name}", None, 1, _limits("commands", name, "ratio"))
+        for name in WORKLOADS
+    ),
+)
+
 TASK_COMMANDS, ADDED_COMMANDS, EVENT_COMMANDS, IDLE_COMMANDS = 7, 4, 12, 3
 """The most MongoDB commands for a task, added to a job by 16 workers, for a lone event, and for an idle second."""
 
@@ -228,6 +256,7 @@ TARGETS = (
     Target("limit of 50/s: burst, worst round", None, 26, _figure("flow", "burst", "most")),
     Target("another bot beside 100,000 throttled effects", 0.9, None, _figure("flow", "throttled", "median")),
     Target("another bot beside 100,000 blocked effects", 0.9, None, _figure("flow", "blocked", "median")),
+    *_LIMITS,
     Target("1,000 ordering keys vs unordered, 100 ms bot", 0.8, None, _figure("flow", "ordered", "median")),
     Target("pruned storage, late in a run vs early", None, 1.2, _figure("retention", "growth")),
     Target("memory to move or erase 100,000 tasks vs 10,000", None, 1.05, _figure("erasure", "growth")),
