@@ -81,6 +81,7 @@ def _measure(bench: Bench, source: Path) -> Counts:
     counts = {}
     with durable_pool(bench, source, app=_APP) as (system, _), warm_workers(system, WORKERS, PROCESSES):
         for task in _TASKS:
+            bench.tell(f"  {source.name}: {task.label}")
             counts[f"{task.label}, backlog"] = _backlog(system, task, backlog)
             counts[f"{task.label}, arrivals"] = _arrivals(system, task, arrivals)
     return counts
