@@ -91,7 +91,7 @@ class Deployment:
     def __init__(self, system: Pool, stage: OutboxStage) -> None:
         self.system = system
         self.observer = stage.observer
-        database = stage.database.client["cost"]
+        database = stage.observer.database.client["cost"]  # The outbox's own client would time out on large writes.
         self.calls = database["trigger_effects"]
         self.limiters = database["limiters"]
 

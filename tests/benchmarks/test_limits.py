@@ -1,0 +1,31 @@
+"""The documents that the benchmarks of limits store directly are those that the outbox would store."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks.bench import Bench
+from benchmarks.keys_pool import Keys, deployment
+from outbox_core.handlers import registry
+
+pytestmark = pytest.mark.soak
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    monkeypatch.setattr(registry, "_handlers", dict(registry._handlers))
+    with deployment(Bench(quick=True, rounds=1, cache=tmp_path, scratch=tmp_path)) as started:
+        yield started
+
+
+def test_a_worker_parks_the_copied_call_of_a_full_key_and_runs_that_of_another(site):
+    full = site.full_key()
+    site.fill(full, ["filled"])
+    site.park(full, ["parked"])
+    site.store("hourly", [Keys("filled"), Keys("parked")])
+    other = site.store("hourly", [Keys("other")])
+    with site.workers(1):
+        site.start_times(other, timeout_s=60)
+    waiting = site.calls.find({"state": "pending"})
+    assert sorted(call["limits"][0]["key"] for call in waiting) == ["filled", "parked", "parked"]
+    assert site.count_parked() == 3
