@@ -146,6 +146,7 @@ class Deployment:
         """Let a worker run one call of a key and park the next, and take their documents out of the database."""
         self.system.send(2, 0, mode=f"hourly {_TEMPLATE} host")
         with self.workers(1):
+            self.system.wait(count=1)  # A worker that stops before the first call has run refunds its rate.
             _wait_until(self.count_parked, "the second call of a full key was not parked")
         call = self.calls.find_one_and_delete({"line": {"$exists": True}, "state": "pending"})
         limiter = call and self.limiters.find_one_and_delete({"_id": call["line"]})

@@ -134,6 +134,8 @@ def _examined(bench: Bench, site: Deployment) -> tuple[float, float]:
         system.send(count, 0, mode="hourly new-{number} host", interval=1 / _ARRIVALS_PER_S)
         site.start_times(range(system.sent - count, system.sent), _LONGEST_WAIT_S)
         used = site.observer.counts().since(before)
+    if not site.count_parked():
+        raise RuntimeError("the parked calls have started")
     return used.documents / count, used.keys / count
 
 
