@@ -32,6 +32,9 @@ _RECHECK = timedelta(seconds=1.5)
 
 _SOONEST = timedelta(milliseconds=50)
 _BULK = 1_000
+_MANY = 8
+_BULK_GAP = timedelta(seconds=1)
+"""The least time between two writes that park _MANY calls in one line. Concurrent ones would move the same calls."""
 
 
 class Parking:
@@ -62,7 +65,15 @@ class Parking:
                 staying.append(call)
             else:
                 self._moving[limit].append(call.row)
+        for limit, rows in list(self._moving.items()):
+            is_backlog = len(rows) >= _MANY and not any(row.get(LINE) for row in rows)
+            if is_backlog and self._is_being_filled(limit) and not self._reading.is_complete:
+                del self._moving[limit]
         return staying
+
+    def _is_being_filled(self, limit: QueueLimit) -> bool:
+        line = self._reading.lines.get(limit.key)
+        return line is not None and line.has_calls and abs(self._reading.now - line.parked_at) < _BULK_GAP
 
     def _line_for(self, call: Candidate) -> QueueLimit | None:
         reading = self._reading
@@ -79,7 +90,7 @@ class Parking:
         """Plan to park many more calls in the same lines. Returns whether there may be still more."""
         reading = self._reading
         source = reading.source
-        full = {limit.key: limit for limit in self._moving if not limit.is_open}
+        full = {limit.key: limit for limit in self._moving if not (limit.is_open or self._is_being_filled(limit))}
         keys = {join_key(one.quota.key, one.owner.digest) for one in full.values() if one.quota.per_key}
         tenant_ids = {one.tenant_id for one in full.values() if one.wait_s > LONG_WAIT_S}
         if keys:

@@ -7,6 +7,7 @@ import pytest
 
 from outbox_core import Limit
 from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.limits.admission import Admission
 from outbox_core.engine.limits.charges import Charge, Key, charge_fields
 from outbox_core.engine.limits.upkeep import sweep_limits
 from outbox_core.engine.model.stored_queues import parked_queue
@@ -104,7 +105,7 @@ def test_a_debounced_call_is_not_claimed_or_parked_under_the_key_that_it_no_long
     change(unique_key="debounced")
     newer = partial(change, **charge_fields((Charge("#limit:hosts", Key.of("newer")),)))
     store = FaultyStore(hourly.store, Fault(write, When.BEFORE, None, then=newer))
-    claim = hourly.claim("fetch", store=store)
+    claim = Admission(store, hourly.runtime, hourly.queue("fetch")).claim(["acme"], 1)
     assert not (claim and claim.effects)
     assert hourly.run("fetch") == [task_id]
 
