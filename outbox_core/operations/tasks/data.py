@@ -170,16 +170,21 @@ class Retention:
         return math.inf
 
     def _keep_undone(self, now: datetime) -> None:
-        """Keep the tasks whose undos take days or have failed. MongoDB expires any done task after DONE_TTL."""
+        """Keep the tasks whose undos take days or have failed. MongoDB expires any done task after DONE_TTL.
+
+        The search reads an index key for each unfinished call, so one worker makes it, about once an hour.
+        """
         clock = self._runtime.clock
         if clock.monotonic() < self._undone_due_at:
+            return
+        self._undone_due_at = clock.monotonic() + SHORTEST_RETENTION.total_seconds()
+        if not self._store.maintenance.tick_due("undone", SHORTEST_RETENTION / 2):
             return
         scan = TaskScan(now=now, states=_NOT_DONE, name=UNDO, called_before=now - UNDONE_RENEWAL, oldest_first=True)
         while undos := self._store.search.tasks(scan, _SCANNED_ROWS):
             for tenant_id, some in by_tenant(undos).items():
                 self._store.tenant(tenant_id).task_data.keep_undone(some, now)
             scan = replace(scan, after=TaskPosition.of(undos[-1]))
-        self._undone_due_at = clock.monotonic() + SHORTEST_RETENTION.total_seconds()
 
     def _review_page(self, now: datetime, built_in: str = "") -> Sequence[StoredEffect]:
         rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS, built_in)
