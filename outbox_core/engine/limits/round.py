@@ -202,7 +202,7 @@ class Round:
         gates = [gate for gate in self._reading.gates if gate.tenant_id in self._open_ids or not gate.quota.per_tenant]
         unneeded = [gate for gate in gates if gate in self.limits and gate.is_open and gate not in needed]
         turns = reserved_turns(waiting, unneeded)
-        tickets = new_tickets(waiting)
+        tickets = new_tickets(waiting, self._started)
         if turns or tickets:
             self._store.limiters.set_waiting(turns, tickets)
 

@@ -34,12 +34,12 @@ def reserved_turns(waiting: Sequence[Candidate], unneeded: Iterable[QueueLimit])
     return {one.key: WaitingQueue(one.queue, one.limiter.last_tenant, until) for one, until in untils.items()}
 
 
-def new_tickets(waiting: Sequence[Candidate]) -> dict[str, Ticket]:
+def new_tickets(waiting: Sequence[Candidate], started: Sequence[Candidate]) -> dict[str, Ticket]:
     """Return the tickets to write, by the keys of their limiters. Only a limiter's oldest call gets one."""
     tickets: dict[str, Ticket] = {}
     seen: set[str] = set()
     for call in sorted(waiting, key=lambda call: call.row["not_before"]):
-        for group in _groups_to_reserve(call):
+        for group in _groups_to_reserve(call, started):
             keys = {limit.key for limit in group}
             if seen.isdisjoint(keys):
                 tickets |= _tickets_in(call, group)
@@ -47,7 +47,7 @@ def new_tickets(waiting: Sequence[Candidate]) -> dict[str, Ticket]:
     return tickets
 
 
-def _groups_to_reserve(call: Candidate) -> list[list[QueueLimit]]:
+def _groups_to_reserve(call: Candidate, started: Sequence[Candidate]) -> list[list[QueueLimit]]:
     """Return the limiters in which others overtake a call: those of its tenant and keys, the whole ones, or both."""
     limits = [limit for limit in call.limits if not limit.is_slots]
     blocker = call.blocker()
@@ -58,12 +58,20 @@ def _groups_to_reserve(call: Candidate) -> list[list[QueueLimit]]:
     whole = [limit for limit in limits if not limit.quota.is_divided]
     has_ticket = any(map(call.ticket, divided))
     if blocker.quota.is_divided:
-        loses_turn = bool(call.line) and any(one.key != call.line for one in call.refusing() if one in divided)
-        return [divided] if has_ticket or loses_turn or blocker.is_contested else []
+        return [divided] if has_ticket or blocker.is_contested or _loses_turn(call, started) else []
     groups = [divided] if has_ticket else []
     if len(whole) > 1 and any(limit.is_contested or limit.limiter.tickets for limit in whole):
         groups.append(whole)
     return groups
+
+
+def _loses_turn(call: Candidate, started: Sequence[Candidate]) -> bool:
+    """Return whether a call waits for one key while other calls of its queue can use, or have used, another."""
+    refusing = [limit for limit in call.refusing() if limit.quota.is_divided]
+    if call.line:
+        return any(limit.key != call.line for limit in refusing)
+    later = (other for other in started if other.row["not_before"] >= call.row["not_before"])
+    return len(refusing) > 1 and any(limit in refusing for other in later for limit in other.limits)
 
 
 def _tickets_in(call: Candidate, group: Sequence[QueueLimit]) -> dict[str, Ticket]:
