@@ -1,0 +1,73 @@
+"""The task with four limits in docs/how-to/flow-control.md behaves as the guide says."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.manual.programs import ROOT, programs_of
+
+pytestmark = pytest.mark.long
+
+BLOCKS = programs_of("docs/how-to/flow-control.md")
+
+SETUP = """
+import httpx
+from celery import Celery
+from outbox_core import install
+from outbox_core.testing import OutboxTest
+
+app = Celery("assistant")
+outbox = install(app, durable=["*"], strict="0.7")
+responses = []
+asked = []
+
+def call_model(text):
+    asked.append(text)
+    return responses.pop() if responses else httpx.Response(200, json={"total_tokens": 100, "text": "Yes"})
+"""
+
+
+def block(start):
+    (found,) = (code for code in BLOCKS if code.startswith(start))
+    return found
+
+
+def run(scenario):
+    """Run a scenario in the kit, in a process of its own because the names of limits are global. Return its output."""
+    lines = [line for part in scenario for line in part.splitlines()]
+    program = SETUP + block("# assistant.py") + "\n    ".join(["with OutboxTest(app=app) as test:", *lines])
+    environment = {
+        **os.environ,
+        "PYTHONPATH": str(ROOT),
+        "CELERY_BROKER_URL": "memory://",
+        "OUTBOX_MONGO_URL": "mongodb://127.0.0.1:1/",
+    }
+    done = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.split()
+
+
+def test_a_larger_plan_applies_to_the_waiting_calls_of_one_customer():
+    call = block("ask.apply_async").strip()
+    scenario = [
+        f"for _ in range(40): {call}",
+        "for _ in range(40): ask.apply_async(('bob', 'Hello'), tenant='globex')",
+        "test.run_for('14s')",
+        "print(len(asked) - asked.count('Hello'), asked.count('Hello'))",
+        block("outbox.set_limit"),
+        "test.run_for('15s')",
+        "print(len(asked) - asked.count('Hello'), asked.count('Hello'))",
+    ]
+    assert run(scenario) == ["14", "14", "40", "19"]
+
+
+def test_a_reported_cost_and_a_hold_delay_the_next_call():
+    scenario = [
+        "responses.append(httpx.Response(429, headers={'Retry-After': '600'}))",
+        "responses.append(httpx.Response(200, json={'total_tokens': 180_000, 'text': 'A book'}))",
+        "for _ in range(2): ask.delay('ann', 'Write.')",
+        "for seconds in (110, 20, 580, 20): test.run_for(seconds); print(len(asked))",
+    ]
+    assert run(scenario) == ["1", "2", "2", "3"]
