@@ -14,6 +14,8 @@ import pytest
 
 from outbox_core.admin.pause_store import PauseStore
 from outbox_core.engine.limits.limiters import LimiterStore
+from outbox_core.engine.limits.lines import LineStore
+from outbox_core.engine.limits.survey import Surveys
 from outbox_core.events.schedules import ScheduleStore
 from outbox_core.store import Maintenance, RetentionStore, TenantGroup
 from tests.harness.faults import PORTS, When, port_methods
@@ -38,8 +40,8 @@ NOT_STRUCK = {
     "maintenance.revoked": "only the relay reads it, which needs PostgreSQL",
     "transactions.relay_session": "it sends no command, and only the relay uses it, which needs PostgreSQL",
     "transactions.begin_async": "it needs an async client; tests on real workers are killed around its commit",
-    "limiters.due_tenants": "it follows `survey` with no write between, and only orders the tenants",
-    "limiters.with_live_work": "it precedes a claim with no write between, and only orders the tenants",
+    "surveys.due_tenants": "it follows `survey` with no write between, and only orders the tenants",
+    "surveys.with_live_work": "it precedes a claim with no write between, and only orders the tenants",
     "effects.is_uncommitted": "it only decides how long a revocation waits for live workers",
     "effects.next_due": FOR_PEOPLE,
     "effects.key_holder": FOR_PEOPLE,
@@ -166,7 +168,8 @@ def test_every_store_method_gets_a_fault_or_has_a_reason_for_its_exemption(
     calls |= {f"maintenance.{name}" for name in port_methods(Maintenance)} | {"transaction.commit"}
     calls |= {f"group.{name}" for name in port_methods(TenantGroup)}
     calls |= {f"retention.{name}" for name in port_methods(RetentionStore)}
-    for port, protocol in {"pauses": PauseStore, "limiters": LimiterStore, "schedules": ScheduleStore}.items():
+    of_limits = {"limiters": LimiterStore, "surveys": Surveys, "lines": LineStore}
+    for port, protocol in {"pauses": PauseStore, "schedules": ScheduleStore, **of_limits}.items():
         calls |= {f"{port}.{name}" for name in port_methods(protocol)}
     if store == MEMORY:
         calls -= {"transactions.adopt"}  # The twin has no sessions.

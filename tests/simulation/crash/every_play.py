@@ -8,6 +8,7 @@ from tests.simulation.crash.event_erasure_plays import OF_EVENT_ERASURE
 from tests.simulation.crash.flow_plays import OF_FLOW
 from tests.simulation.crash.letter_plays import OF_LETTERS
 from tests.simulation.crash.lifecycle_plays import OF_LIFECYCLE
+from tests.simulation.crash.limit_plays import OF_LIMITS
 from tests.simulation.crash.match_plays import OF_MATCHES
 from tests.simulation.crash.named_plays import OF_NAMED
 from tests.simulation.crash.pause_plays import OF_PAUSES
@@ -36,4 +37,5 @@ PLAYS = (
     *OF_MATCHES,
     *OF_WEBHOOKS,
     *OF_UNDOS,
+    *OF_LIMITS,
 )

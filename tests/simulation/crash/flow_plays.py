@@ -7,6 +7,7 @@ from celery import Celery
 
 from outbox_core import DurableTask, Limit, Outbox
 from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.limiters import Unused
 from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.model.stored_queues import limited_queue
 from outbox_core.events.schedules import Schedule
@@ -128,7 +129,8 @@ def _free_permit(scene, actor):
     admission = Admission(actor.faulty, actor.runtime, limited_queue("celery", "alone"))
     if claim := admission.claim([scene.tenant], 1):
         effect_ids = [effect.effect_id for effect in claim.effects]
-        actor.faulty.limiters.end_permits(admission.key(scene.tenant), claim.claim_id, effect_ids)
+        unused = Unused(_alone.name, claim.claim_id, effect_ids, 0, scene.harness.now())
+        actor.faulty.limiters.give_back([unused])
 
 
 def _recover_claim(scene, actor):

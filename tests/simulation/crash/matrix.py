@@ -10,9 +10,10 @@ from datetime import timedelta
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Self
 
+from outbox_core.engine.limits.survey import Surveys
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import OutboxError
-from tests.harness.faults import Death, Fault, When
+from tests.harness.faults import Death, Fault, When, port_methods
 from tests.harness.twin import TwinHarness
 from tests.simulation.crash.every_play import PLAYS
 from tests.simulation.crash.plays import MEMORY, MONGO, Play
@@ -73,11 +74,12 @@ READS = frozenset(
         "maintenance.tenants_to_unblock",
         "limiters.read",
         "limiters.permitted",
-        "limiters.survey",
+        "limiters.controls_of",
+        *(f"surveys.{name}" for name in port_methods(Surveys)),
+        "lines.wake_times",
+        "lines.missing",
         "effects.ordered_launches",
         "maintenance.tenants_without",
-        "limiters.due_tenants",
-        "limiters.waiting",
         "schedules.find",
         "schedules.due",
         "group.pauses",
@@ -105,7 +107,6 @@ READS = frozenset(
         "log.read_before",
         "log.of_card",
         "log.read_range",
-        "limiters.with_live_work",
         "effects.counts",
         "effects.dead",
         "subscriptions.pauses",
