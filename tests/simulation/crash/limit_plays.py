@@ -26,9 +26,9 @@ _BACKLOG = 18
 _app = Celery("crash-limits", broker="memory://", task_cls=DurableTask, set_as_current=False)
 _app.outbox = Outbox.local(bots={})
 
-_TOKENS = Limit("crash tokens", rate_limit="10/h", burst=10)
-_USERS = Limit("crash users", rate_limit="1/h", concurrency=1, per_key=True)
-_HOSTS = Limit("crash hosts", concurrency=_BACKLOG, per_key=True)
+_TOKENS = Limit("crash-tokens", rate_limit="10/h", burst=10)
+_USERS = Limit("crash-users", rate_limit="1/h", concurrency=1, per_key=True)
+_HOSTS = Limit("crash-hosts", concurrency=_BACKLOG, per_key=True)
 
 _ask = _app.task(name="ask", shared=False, limit=[_TOKENS.using(cost=3), _USERS.using(key=str)])(nothing)
 _visit = _app.task(name="visit", shared=False, limit=_USERS.using(key=str))(nothing)
