@@ -10,6 +10,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.admin.effects import AdministeredEffects
+from outbox_core.admin.limit_store import LimitAdmin
 from outbox_core.admin.pause_store import PauseStore
 from outbox_core.boards.model import BoardStore, CardStore
 from outbox_core.common.transactions import Transactions
@@ -159,6 +160,15 @@ class FaultyStore:
     @property
     def limiters(self):
         return self._proxy("limiters", LimiterStore, self._store.limiters)
+
+    @property
+    def limit_admin(self):
+        return self._proxy("limit_admin", LimitAdmin, self._store.limit_admin)
+
+    @property
+    def limited_calls(self):
+        """Not struck: it only reads."""
+        return self._store.limited_calls
 
     @property
     def surveys(self):

@@ -12,6 +12,7 @@ from zlib import crc32
 
 import pytest
 
+from outbox_core.admin.limit_store import LimitAdmin
 from outbox_core.admin.pause_store import PauseStore
 from outbox_core.engine.limits.limiters import LimiterStore
 from outbox_core.engine.limits.lines import LineStore
@@ -168,7 +169,7 @@ def test_every_store_method_gets_a_fault_or_has_a_reason_for_its_exemption(
     calls |= {f"maintenance.{name}" for name in port_methods(Maintenance)} | {"transaction.commit"}
     calls |= {f"group.{name}" for name in port_methods(TenantGroup)}
     calls |= {f"retention.{name}" for name in port_methods(RetentionStore)}
-    of_limits = {"limiters": LimiterStore, "surveys": Surveys, "lines": LineStore}
+    of_limits = {"limiters": LimiterStore, "surveys": Surveys, "lines": LineStore, "limit_admin": LimitAdmin}
     for port, protocol in {"pauses": PauseStore, "schedules": ScheduleStore, **of_limits}.items():
         calls |= {f"{port}.{name}" for name in port_methods(protocol)}
     if store == MEMORY:

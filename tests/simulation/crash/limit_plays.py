@@ -16,10 +16,12 @@ from outbox_core.engine.limits.upkeep import sweep_limits
 from outbox_core.engine.model.stored_queues import parked_queue
 from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
+from outbox_core.wiring import ProcessResources
 from tests.engine.world import run_queues
 from tests.simulation.crash.plays import Play, nothing
 
 _HOUR = timedelta(hours=1, seconds=30)
+_OPERATOR = {"by": "ann", "why": "a test"}
 _BACKLOG = 18
 """More calls than the first read of a claim returns."""
 
@@ -157,6 +159,24 @@ def _unpark_and_wake(scene, actor):
     _run(scene, actor)
 
 
+def _operate(scene, actor):
+    """Change a key that has a line, forgive the debt of the whole limit, and reset the key."""
+    _run(scene, actor)
+    outbox = Outbox.local(bots={})
+    outbox._resources.swap(ProcessResources(actor.faulty, actor.runtime, None, None))
+    outbox.set_limit(_USERS.name, key="a", concurrency=2, **_OPERATOR)
+    actor.faulty.limiters.add_cost(_TOKENS.quota.key, 12)
+    outbox.reset_limit(_TOKENS.name, **_OPERATOR)
+    outbox.reset_limit(_USERS.name, key="a", **_OPERATOR)
+
+
+def _prepare_a_rollback(scene, actor):
+    _run(scene, actor)
+    for page in actor.faulty.limit_admin.marked_calls():
+        for queue, effect_ids in page.items():
+            actor.faulty.limit_admin.unmark(queue, effect_ids)
+
+
 def _delivered_and_swept(scene):
     if (outcomes := {row.get("outcome") for row in scene.raw("trigger_effects")}) != {"delivered"}:
         yield f"the calls ended as {outcomes}"
@@ -166,7 +186,7 @@ def _delivered_and_swept(scene):
         _read_lines(scene, sweeper, task)
     _pass_an_hour(scene)
     _sweep(sweeper)
-    if left := [document["_id"] for document in scene.harness.raw("limiters") if "|" in document["_id"]]:
+    if left := [one["_id"] for one in scene.harness.raw("limiters") if "|" in one["_id"] and not one.get("override")]:
         yield f"the sweep has left {left}"
 
 
@@ -190,4 +210,6 @@ OF_LIMITS = (
     _play("a retired line", _calls(_visit, "aa"), _retire_and_park_again),
     _play("a lost line", _calls(_visit, "aa"), _lose_a_line, _recover_with_sweep),
     _play("a tenant's line", _calls(_export, "aaa"), _unpark_and_wake),
+    _play("an override of a key", _calls(_ask, "aa"), _operate),
+    _play("calls that are prepared for a rollback", _calls(_visit, "aa"), _prepare_a_rollback),
 )

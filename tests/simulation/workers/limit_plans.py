@@ -11,7 +11,7 @@ _TENANTS = ("acme", "bolt", "cove")
 _KEYS = ("ann", "$bob", "c|d.e", "zoë", "#limit:x", "6")
 _MAX_LIMITS = 5
 _FLOOD_DEPTH = 6
-STARVED_S = 20
+STARVED_S = 12
 """How long a call may wait while others keep its limits full."""
 
 
