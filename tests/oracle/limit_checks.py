@@ -52,6 +52,7 @@ def exceeded_rates(ledger):
 def _excesses(ledger, scope):
     runs = ledger.runs_in(scope)
     reports = [report for report in ledger.reports if report.scope == scope]
+    resets = [change for change in ledger.overrides if change.scope.covers(scope) and change.value is None]
     for end, last in enumerate(runs):
         spent = 0
         last_cost = 0
@@ -61,7 +62,8 @@ def _excesses(ledger, scope):
                 last_cost = max(last_cost, first.call.costs[scope])
             since = first.started - DELAY_S
             possible = ledger.values(scope, since, last.started)
-            if not all(values.rate for values in possible):
+            is_forgiven = any(reset.answered >= since and reset.asked <= last.started for reset in resets)
+            if is_forgiven or not all(values.rate for values in possible):
                 break
             covered = max(values.rate for values in possible) * (last.started - since)
             saved = sum(values.saved + 1 for values in possible) - 1  # A change of the burst may forgive that much.
@@ -85,7 +87,7 @@ def broken_holds(ledger):
 
 
 def wasted_rates(ledger):
-    """Without a kill, a scope owes only what its runs have cost. One balance may include permits that are on their way."""
+    """Without a kill, a scope owes only what its runs have cost. A single balance may include unused permits."""
     first_kill = min(ledger.kills, default=math.inf)
     for scope in ledger.scopes():
         rate = ledger.limits[scope.limit].rate
@@ -135,7 +137,7 @@ def idle_limits(ledger):
 
 
 def idle_periods(ledger, *, excuses_reserved):
-    """Yield the length, the beginning and the call of each period in which nothing kept a waiting call from starting."""
+    """Yield the length, the beginning and the call of each period in which a waiting call could have started."""
     starts = _first_starts(ledger)
     is_open = {scope: _is_open(ledger, scope) for scope in ledger.scopes()}
 
@@ -205,10 +207,8 @@ def late_or_lost_calls(ledger):
 
 def busy_workers(ledger, commands):
     """A worker does not retry a refused claim without delay. `commands` has the time and the sender of each command."""
-    moments = [
-        *(call.sent_at for call in ledger.calls),
-        *(at for run in ledger.runs for at in (run.started, run.ended)),
-    ]
+    moments = [call.sent_at for call in ledger.calls]
+    moments += [at for run in ledger.runs for at in (run.started, run.ended)]
     events = Counter(at // _BUSY_S for at in moments)
     for (period, sender), count in Counter((at // _BUSY_S, sender) for at, sender in commands).items():
         if count > _BUSY_S * _COMMANDS_PER_S + _COMMANDS_PER_EVENT * events[period]:

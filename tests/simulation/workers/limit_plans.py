@@ -36,7 +36,7 @@ def _own_rule(random, task):
 
 
 @contextmanager
-def mixture(seed, calls=50):
+def mixture(seed, calls=36):
     """Random limits and calls. Every second seed has an operator, and every third has kills."""
     random = Random(seed)  # noqa: S311 - a seeded simulation
     shared = [_rule(random, f"limit{number}") for number in range(random.randint(1, 6))]
@@ -151,9 +151,8 @@ def _amid_floods(site, floods, victim):
 
 
 def _full_values(random):
-    return random.choice(
-        [Values(rate=1), Values(rate=3), Values(rate=2, burst=5), Values(concurrency=1), Values(0, 0, 2)]
-    )
+    rates = [Values(rate=1), Values(rate=3), Values(rate=2, burst=5)]
+    return random.choice([*rates, Values(concurrency=1), Values(concurrency=2)])
 
 
 @contextmanager

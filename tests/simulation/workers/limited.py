@@ -35,7 +35,7 @@ class Rule(NamedTuple):
 
 @dataclass(frozen=True)
 class Order:
-    """A call to send. The dictionaries are by the names of limits, and `holds` has the seconds for which it holds them."""
+    """A call to send. The dictionaries are by the names of limits, and `holds` has seconds."""
 
     task: str
     tenant: str = "acme"
@@ -171,12 +171,8 @@ class LimitedSite:
         def on_write(collection, when):
             name = self.simulation.scheduler.process.name
             worker = next((one for one in self.simulation.live_workers() if one.name == name), None)
-            if (
-                worker
-                and when == "after"
-                and collection in {"limiters", "trigger_effects"}
-                and next(left, None) is None
-            ):
+            is_counted = worker and when == "after" and collection in {"limiters", "trigger_effects"}
+            if is_counted and next(left, None) is None:
                 server.on_write = lambda _collection, _when: None
                 self.kill(worker)
 
@@ -225,9 +221,8 @@ class LimitedSite:
                 self.simulation.scheduler.run_for(1)
 
     def _is_at_rest(self):
-        return all(actor.dead for actor in self._actors) and all(
-            row["state"] == "done" for row in self.simulation.rows()
-        )
+        is_sent = all(actor.dead for actor in self._actors)
+        return is_sent and all(row["state"] == "done" for row in self.simulation.rows())
 
     def _has_no_debt_or_hold(self):
         now = self.now()
