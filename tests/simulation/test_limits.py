@@ -3,6 +3,8 @@
 See `workers/limit_plans.py` for the plans, and `tests/oracle/limit_checks.py` for the rules.
 """
 
+from functools import partial
+
 import pytest
 
 from tests.simulation.workers import limit_plans
@@ -16,6 +18,21 @@ def require_kept(plan, seed, *, swept=False):
         found = site.violations(swept=swept)
         assert not found, "\n".join([*found, f"The tasks are {site.tasks}"])
         assert site.ledger.runs
+
+
+@pytest.mark.parametrize("seed", seeds(quick=0, long=30, soak=200))
+def test_no_mixture_of_limits_and_faults_breaks_a_rule_or_leaves_a_document(seed):
+    require_kept(limit_plans.mixture, seed, swept=True)
+
+
+@pytest.mark.parametrize("seed", [2, 3])
+def test_a_short_mixture_with_kills_or_an_operator_breaks_no_rule(seed):
+    require_kept(partial(limit_plans.mixture, calls=12), seed)
+
+
+@pytest.mark.parametrize("seed", seeds(quick=0, long=6, soak=20))
+def test_a_call_starts_although_other_calls_keep_each_of_its_keys_full(seed):
+    require_kept(limit_plans.rival_keys, seed)
 
 
 @pytest.mark.parametrize("seed", seeds(quick=1, long=5, soak=20))

@@ -35,7 +35,7 @@ _HOSTS = Limit("crash-hosts", concurrency=_BACKLOG, per_key=True)
 _ask = _app.task(name="ask", shared=False, limit=[_TOKENS.using(cost=3), _USERS.using(key=str)])(nothing)
 _visit = _app.task(name="visit", shared=False, limit=_USERS.using(key=str))(nothing)
 _crawl = _app.task(name="crawl", shared=False, limit=_HOSTS.using(key=str))(nothing)
-_export = _app.task(name="export", shared=False, rate_limit="1/h", per_tenant=True)(nothing)
+_export = _app.task(name="export", shared=False, concurrency=_BACKLOG, per_tenant=True)(nothing)
 
 _hours = WeakKeyDictionary()
 """How many hours have passed in each scene."""
@@ -74,7 +74,7 @@ def _pass_an_hour(scene):
 def _run(scene, actor):
     """Run what is due, and fail if an hourly key has had more starts than hours."""
     run_queues(actor.faulty, actor.runtime, scene.tenant)
-    hourly = [row for row in scene.raw("trigger_effects") if row["bot_id"] != _crawl.name]
+    hourly = [row for row in scene.raw("trigger_effects") if row["bot_id"] in {_ask.name, _visit.name}]
     starts = Counter(row["event_id"][0] for row in hourly if row["state"] == "done")
     assert max(starts.values(), default=0) <= _hours.get(scene, 0) + 1, f"a rate was exceeded: {starts}"
 
@@ -152,11 +152,12 @@ def _lose_a_line(scene, actor):
 
 def _unpark_and_wake(scene, actor):
     """Park a tenant's calls, and make the writes with which an upgrade and an operator reach them."""
-    _run(scene, actor)
     key = _export.outbox_flow.quotas(_export.name)[0].limiter_key(scene.tenant)
+    actor.store.effects.hold_limiter(key, timedelta(minutes=30), "a task")
+    _run(scene, actor)
+    Admission(actor.faulty, actor.runtime, parked_queue(_queue(_export))).time_to_start(scene.tenant)
     actor.faulty.limiters.mark_divided([key])
     actor.faulty.lines.unpark(_queue(_export))
-    _run(scene, actor)
 
 
 def _operate(scene, actor):
@@ -209,7 +210,7 @@ OF_LIMITS = (
     _play("a backlog that is parked", _calls(_crawl, "a" * _BACKLOG), _park_a_backlog),
     _play("a retired line", _calls(_visit, "aa"), _retire_and_park_again),
     _play("a lost line", _calls(_visit, "aa"), _lose_a_line, _recover_with_sweep),
-    _play("a tenant's line", _calls(_export, "aaa"), _unpark_and_wake),
+    _play("a tenant's line", _calls(_export, "a" * _BACKLOG), _unpark_and_wake),
     _play("an override of a key", _calls(_ask, "aa"), _operate),
     _play("calls that are prepared for a rollback", _calls(_visit, "aa"), _prepare_a_rollback),
 )
