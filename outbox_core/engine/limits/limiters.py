@@ -372,9 +372,3 @@ class LimiterStore(Protocol):
 
     def release(self, keys: Collection[str]) -> None:
         """End the holds of these limiters, whoever made them, and wake their lines."""
-
-    def use(self, tenant_id: str | None) -> Sequence[QueueUse]:
-        """Count the effects of each stored queue with a limit, up to MAX_COUNTED."""
-
-    def starts(self, since: datetime) -> Mapping[str, int]:
-        """Return each limiter's starts from `since`, which is the beginning of the previous minute."""

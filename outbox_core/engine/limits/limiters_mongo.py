@@ -11,23 +11,21 @@ from outbox_core.common.ids import split_key
 from outbox_core.common.payload import stored_time
 from outbox_core.engine.limits import limiters_codec as codec
 from outbox_core.engine.limits.idle_mongo import delete_idle
-from outbox_core.engine.limits.limiters import MAX_COUNTED, ROW_FIELDS, Limiter, QueueUse
+from outbox_core.engine.limits.limiters import ROW_FIELDS, Limiter
 from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.limits.lines_mongo import waking
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import is_separate, unlimited_queue
-from outbox_core.engine.store.due_queues import distinct_values
+from outbox_core.engine.model.stored_queues import unlimited_queue
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID, LIVE_STATES
+from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import upserted
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
-    from datetime import datetime
 
     from pymongo.database import Database
 
@@ -156,21 +154,3 @@ class MongoLimiters:
         idle_at = {"$cond": [f"${codec.IDLE_AT}", NOW, "$$REMOVE"]}
         released = {"held_until": "$$REMOVE", "held_by": "$$REMOVE", codec.IDLE_AT: idle_at}
         self._write([UpdateMany({"_id": {"$in": ids}}, [{"$set": released}]), *self._waking(keys)])
-
-    def use(self, tenant_id: str | None) -> Sequence[QueueUse]:
-        live = {"queue": {"$gt": ""}, "state": {"$in": LIVE_STATES}}
-        queues = filter(is_separate, distinct_values(self._database, "queue", live, "queued"))
-        now = server_now(self._database)
-        own = {"tenant_id": tenant_id} if tenant_id else {}
-
-        def count(queue: str, state: State, comparison: str) -> int:
-            query = {"queue": queue, "state": state.value, "not_before": {comparison: now}, **own}
-            with translated():
-                return self._effects.count_documents(query, limit=MAX_COUNTED, hint="queued" if own else "due")
-
-        return [QueueUse(one, count(one, State.CLAIMED, "$gt"), count(one, State.PENDING, "$lte")) for one in queues]
-
-    def starts(self, since: datetime) -> Mapping[str, int]:
-        with translated():
-            found = self._limiters.find({"granted_at": {"$gte": since}}, ["minute", "starts", "earlier_starts"])
-            return {str(one["_id"]): codec.starts_since(one, since) for one in found}

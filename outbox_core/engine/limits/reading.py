@@ -8,6 +8,7 @@ from outbox_core.engine.limits.charges import cost_of, read_charges
 from outbox_core.engine.limits.choice import Candidate
 from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.limits.turns import Owner, QueueLimit
+from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ class Reading:
         self.limits: dict[str, QueueLimit] = {}
         self.lines: dict[str, Line] = {}
         self.permitted_ids: set[str] = set()
-        """The effects that have permits of these limiters. Other claims are taking them."""
+        """The effects that have permits of these limiters. Other claims are taking them, or have taken them."""
         self.calls: dict[str, Candidate] = {}
         """The calls that were considered, by effect id."""
         self.lacking: dict[str, Row] = {}
@@ -54,6 +55,8 @@ class Reading:
             limit = QueueLimit(owner, self.source.queue, survey)
             self.limits[owner.key] = limit
             self.permitted_ids.update(permit.effect_id for permit in limit.limiter.permits)
+        taken = (row for row in survey.permitted.values() if row.get("state") != State.PENDING)
+        self.permitted_ids.update(row["_id"] for row in taken)
         self.lines = {**survey.lines, **self.lines}
 
     def gates_of(self, tenant_id: str) -> list[QueueLimit]:
