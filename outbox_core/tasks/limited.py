@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_bot_id
@@ -45,9 +44,7 @@ def hold_limit(task: DurableTask, until: HoldTime, limit: object) -> None:
     store = _store_of(task)
     tenant_id = value_in_run(task, current_tenant, "hold_limit") if quota.per_tenant else current_tenant.get()
     digest = read_in_run(task, lambda: _own_digest(task, quota), "hold_limit") if quota.per_key else ""
-    if digest:
-        quota = replace(quota, key=quota.limiter_key(tenant_id, digest), per_tenant=False)
-    holds.hold_limit(store.tenant(tenant_id), quota, label, until, store.maintenance.estimated_now())
+    holds.hold_limit(store.tenant(tenant_id), quota, label, until, store.maintenance.estimated_now(), digest=digest)
 
 
 def _own_digest(task: DurableTask, quota: Quota) -> str:

@@ -31,7 +31,7 @@ def test_calls_by_name_and_broker_messages_pay_their_reported_costs(deploy):
     assert [shop.row(one)["attempts"] for one in waiting] == [0, 0, 0]
 
 
-@pytest.mark.parametrize(("user", "says"), [(7, "raised AttributeError"), ("crash", "lost")])
+@pytest.mark.parametrize(("user", "says"), [(7, "raised AttributeError"), ("crash", "no attempts remain")])
 def test_a_key_function_that_fails_in_the_pool_fails_only_its_call(deploy, user, says):
     shop = prepared(deploy())
     by_name = remote_task(shop.app, "ask")
