@@ -123,7 +123,8 @@ def test_a_change_for_one_tenant_reads_no_other_override(plans, monkeypatch):
 
 
 def test_a_worker_checks_one_page_of_overrides_at_a_time_and_stays_at_a_stale_one(plans, monkeypatch):
-    monkeypatch.setattr(stale, "_PAGE", 2)
+    monkeypatch.setattr(stale, "_FIRST_PAGE", 3)
+    monkeypatch.setattr(stale, "_LATER_PAGE", 1)
     for tenant in "abcd":
         plans.changes(tenant).override("plan", {"concurrency": 1})
     plans.changes("e").override("plan", {"rate_limit": "1/s"})
@@ -132,6 +133,9 @@ def test_a_worker_checks_one_page_of_overrides_at_a_time_and_stays_at_a_stale_on
     found = [[one.detail for one in pages.check(plans.store.limit_admin, changed)] for _ in range(4)]
     assert list(map(len, found)) == [0, 0, 1, 1]
     assert "its override for tenant e is rate_limit=1/s" in found[-1][0]
+    plans.changes("e").reset("plan")
+    assert not list(pages.check(plans.store.limit_admin, changed))
+    assert not list(pages.check(None, changed))  # The pass is over, so nothing is read.
 
 
 def test_unpark_moves_calls_in_every_state_to_the_queue_that_release_0_6_0_claims(hosts, harness, monkeypatch):

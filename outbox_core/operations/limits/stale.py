@@ -18,24 +18,34 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.controls import Override
     from outbox_core.engine.limits.quotas import Quota
 
-_PAGE = 100
+_FIRST_PAGE = 100
+_LATER_PAGE = 10
+"""Later pages are small, so that an idle worker reads little more with many overrides than with none."""
 
 
 class StalePages:
-    """A worker's check of the overrides of tenants and keys, which reads one page of each limit at a time."""
+    """A worker's check of the overrides of tenants and keys, which reads one page of each limit at a time.
+
+    It makes only one pass, because an override becomes stale only when the code changes.
+    """
 
     def __init__(self) -> None:
         self._after: dict[str, str] = {}
+        self._finished: set[Quota] = set()
 
     def check(self, store: LimitAdmin, in_code: Iterable[Quota]) -> Iterator[Finding]:
         """Yield the findings of the next pages. A page with any is read again next time, so that its alarm lasts."""
-        for quota in {quota for quota in in_code if quota.is_divided}:
-            page = store.overrides_below(quota.key, self._after.get(quota.key, ""), _PAGE)
+        for quota in {quota for quota in in_code if quota.is_divided} - self._finished:
+            after = self._after.get(quota.key, "")
+            size = _LATER_PAGE if after else _FIRST_PAGE
+            page = store.overrides_below(quota.key, after, size)
             intact = {key: override for key, override in page.items() if override}
             if finding := next(stale_overrides(Controls(intact), [quota]), None):
                 yield finding
+            elif len(page) == size:
+                self._after[quota.key] = max(page)
             else:
-                self._after[quota.key] = max(page) if len(page) == _PAGE else ""
+                self._finished.add(quota)
 
 
 def stale_overrides(controls: Controls, in_code: Iterable[Quota]) -> Iterator[Finding]:
