@@ -14,7 +14,8 @@ ready, divided by what the rate allows. A wait runs from when the first worker i
 - `limits-middle` has one call in the middle of 100,000 calls of different keys, each of which is full for an hour.
 - `limits-claim` sends 200 calls of new keys at 20 a second, beside 10 and then 100,000 keys with one parked call each.
   It counts all that MongoDB examines meanwhile, including for polls and sweeps.
-- `limits-overrides` counts what idle workers read in 15 s, without overrides and then with those of 20,000 tenants.
+- `limits-overrides` counts what idle workers read in a minute, which includes their periodic checks. Two deployments run
+  at once: one without overrides, and one with those of 20,000 tenants.
 """
 
 from __future__ import annotations
@@ -157,22 +158,22 @@ def _claim(bench: Bench) -> Figures:
     }
 
 
-def _idle_reads(bench: Bench, site: Deployment) -> Figures:
+def _idle_reads(used: MongoCounts, seconds: float) -> Figures:
     """Return the commands, index keys and documents of one idle worker in a second."""
-    seconds = bench.size(15, 2)
-    time.sleep(bench.size(LONG_IDLE_S, 0))
-    before = site.observer.counts()
-    time.sleep(seconds)
-    used: MongoCounts = site.observer.counts().since(before)
     totals = {"commands": used.commands.total(), "index keys": used.keys, "documents": used.documents}
     return {name: total / seconds / WORKERS for name, total in totals.items()}
 
 
 def _overrides(bench: Bench) -> Figures:
-    with deployment(bench) as site, site.workers():
-        without = _idle_reads(bench, site)
+    seconds = bench.size(60, 2)
+    with deployment(bench) as plain, deployment(bench) as site:
         site.override(bench.size(20_000, 500))
-        overridden = _idle_reads(bench, site)
+        with plain.workers(), site.workers():
+            time.sleep(bench.size(LONG_IDLE_S, 0))
+            before = {one: one.observer.counts() for one in (plain, site)}
+            time.sleep(seconds)
+            used = [one.observer.counts().since(counts) for one, counts in before.items()]
+    without, overridden = (_idle_reads(counts, seconds) for counts in used)
     figures = {f"{name} without overrides": value for name, value in without.items()}
     figures |= {f"{name} with overrides": value for name, value in overridden.items()}
     return {**figures, "ratio of their sums": sum(overridden.values()) / sum(without.values())}
