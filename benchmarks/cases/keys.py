@@ -14,8 +14,8 @@ ready, divided by what the rate allows. A wait runs from when the first worker i
 - `limits-middle` has one call in the middle of 100,000 calls of different keys, each of which is full for an hour.
 - `limits-claim` sends 200 calls of new keys at 20 a second, beside 10 and then 100,000 keys with one parked call each.
   It counts all that MongoDB examines meanwhile, including for polls and sweeps.
-- `limits-overrides` counts what idle workers read in a minute, which includes their periodic checks. Two deployments run
-  at once: one without overrides, and one with those of 20,000 tenants.
+- `limits-overrides` counts what idle workers read in a minute, which includes their periodic checks. Two deployments
+  run at once: one without overrides, and one with those of 20,000 tenants.
 """
 
 from __future__ import annotations
