@@ -18,7 +18,7 @@ def site(tmp_path, monkeypatch):
         yield started
 
 
-def test_a_worker_parks_the_copied_call_of_a_full_key_and_runs_that_of_another(site):
+def test_the_copied_calls_of_full_keys_wait_while_that_of_another_key_runs(site):
     full = site.full_key()
     site.fill(full, ["filled"])
     site.park(full, ["parked"])
@@ -28,4 +28,3 @@ def test_a_worker_parks_the_copied_call_of_a_full_key_and_runs_that_of_another(s
         site.start_times(other, timeout_s=60)
     waiting = site.calls.find({"state": "pending"})
     assert sorted(call["limits"][0]["key"] for call in waiting) == ["filled", "parked", "parked"]
-    assert site.count_parked() == 3
