@@ -27,7 +27,7 @@ def in_transaction(shop, body):
         ("shop.work", {"ETA": 5}, "did you mean eta?"),
         ("shop.work", {"tenant_id": "acme"}, "did you mean tenant?"),
         ("shop.work", {"max_retries": 9}, "an option of a task"),
-        ("shop.work", {"concurrency_key": "ann"}, "only by tenant"),
+        ("shop.work", {"concurrency_key": "ann"}, "per_key=True"),
         ("plain", {"tenant": "acme"}, "tenant needs a durable task"),
     ],
 )

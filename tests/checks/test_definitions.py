@@ -28,9 +28,9 @@ CUSTOMER = Limit("checked-customer", concurrency=1, per_tenant=True)
         ({"rate_limit": "1/s", "burst": 5}, "pass it to a Limit"),
         ({"concurency": 5}, "did you mean concurrency?"),
         ({"max_concurrency": 5}, "did you mean concurrency?"),
-        ({"concurrency": 2, "concurrency_key": str}, "only by tenant"),
-        ({"rate_limit": "1/s", "rate_limit_key": str}, "only by tenant"),
-        ({"limit": PROVIDER, "limit_key": str}, "only by tenant"),
+        ({"concurrency": 2, "concurrency_key": str}, "per_key=True"),
+        ({"rate_limit": "1/s", "rate_limit_key": str}, "per_key=True"),
+        ({"limit": PROVIDER, "limit_key": str}, "per_key=True"),
         ({"order_key": str}, "did you mean ordering_key?"),
         ({"ratelimit": 1}, "did you mean rate_limit?"),
         ({"max_attempts": 1}, "did you mean max_retries?"),
@@ -67,10 +67,14 @@ def test_unknown_option_passes_for_the_applications_own_attributes(shop):
     assert sorted(shop.runs) == [1, 2]
 
 
-@pytest.mark.parametrize("limits", [[PROVIDER, CUSTOMER], (PROVIDER,), {"provider": PROVIDER}])
-def test_several_limits_are_refused(shop, limits):
-    with pytest.raises(ConfigurationError, match="limit takes one Limit"):
-        shop.task(limit=limits)
+@pytest.mark.parametrize("limits", [[PROVIDER, CUSTOMER], (PROVIDER,)])
+def test_a_list_of_limits_is_read(shop, limits):
+    assert [use.limit for use in shop.task(limit=limits).outbox_flow.uses] == list(limits)
+
+
+def test_limits_in_a_dict_are_refused(shop):
+    with pytest.raises(ConfigurationError, match="is not a Limit"):
+        shop.task(limit={"provider": PROVIDER})
 
 
 @pytest.mark.parametrize(

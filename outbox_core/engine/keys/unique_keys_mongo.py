@@ -13,7 +13,7 @@ from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.engine.keys.staged import UNMERGED, StagedKey, unmerged
-from outbox_core.engine.keys.unique_codec import STARTED
+from outbox_core.engine.keys.unique_codec import STARTED, as_expressions
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.store.base import first_of_tenant
@@ -95,6 +95,16 @@ class UniqueKeys(RelativeWrites):
         if updates:
             with translated():
                 self._in(transaction, UNIQUE_KEYS).bulk_write(updates, session=session_of(transaction))
+
+    def _change_tasks(self, changes: Sequence[Document], transaction: Transaction) -> None:
+        """Store the `merged_fields` of tasks. Each change also has its task's `_id` and `tenant_id`."""
+        writes = [
+            UpdateOne({"_id": one["_id"], "tenant_id": one["tenant_id"]}, [{"$set": as_expressions(one)}], hint=BY_ID)
+            for one in changes
+        ]
+        if writes:
+            with translated():
+                self._in(transaction, EFFECTS).bulk_write(writes, session=session_of(transaction))
 
     def _key_states(self, keys: Collection[StagedKey], transaction: Transaction | None) -> dict[StagedKey, KeyState]:
         """Read each key with the task of its last write and its first staged call, in one command."""

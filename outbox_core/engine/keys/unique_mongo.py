@@ -21,8 +21,6 @@ from hashlib import sha256
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from pymongo import UpdateOne
-
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
@@ -51,7 +49,6 @@ from outbox_core.errors import InvariantError, TransientError
 from outbox_core.stores.mongo.client import LINEARIZABLE
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -105,16 +102,6 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         self._set_in(transaction, RUNS, launch_results(tasks, merging.merged))
         self._set_in(transaction, RESULTS, _receipts(tasks, merging.merged, now))
         return _tasks_to_insert(tasks, merging), merging
-
-    def _change_tasks(self, changes: Sequence[Document], transaction: Transaction) -> None:
-        """Store the results of `_changes`."""
-        writes = [
-            UpdateOne({"_id": one["_id"], "tenant_id": one["tenant_id"]}, [{"$set": as_expressions(one)}], hint=BY_ID)
-            for one in changes
-        ]
-        if writes:
-            with translated():
-                self._in(transaction, EFFECTS).bulk_write(writes, session=session_of(transaction))
 
     def _complete_states(
         self,

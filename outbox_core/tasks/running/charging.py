@@ -9,28 +9,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.limits.charges import Charge, charge_for
-from outbox_core.engine.model.flow import Placement
-from outbox_core.engine.model.outcomes import Rerouted
-from outbox_core.engine.model.stored_queues import unlimited_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.limited import book_cost
+from outbox_core.tasks.running.claimed import to_limits
 from outbox_core.tasks.sending.limits import charge_of, charges_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_core.engine.limits.charges import Charges
-    from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.flow import Flow
-    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.model.outcomes import Rerouted
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.task import DurableTask
-
-
-def to_limits(runtime: EngineRuntime, flow: Flow, effect: Effect, charges: Charges = ()) -> Rerouted:
-    """Return the outcome that moves a call to the stored queue in which it waits for permits."""
-    queue = flow.separate_queue(runtime.named_queue(unlimited_queue(effect.queue)), effect.name)
-    return Rerouted(Placement(queue, effect.rank, charges=charges))
 
 
 def completed_charges(flow: Flow, stored: Charges, request: Mapping[str, Any]) -> Charges:

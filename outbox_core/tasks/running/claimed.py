@@ -41,7 +41,6 @@ from outbox_core.errors import (
 )
 from outbox_core.events.batch_caller import running_batch_of
 from outbox_core.events.transaction import claim_transaction, commit_outcome, extend_lease
-from outbox_core.tasks.running.charging import to_limits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -49,7 +48,9 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.common.system import SoftLimit
-    from outbox_core.engine.model.effect import Claim, NewTask, StoredCall
+    from outbox_core.engine.limits.charges import Charges
+    from outbox_core.engine.model.effect import Claim, Effect, NewTask, StoredCall
+    from outbox_core.engine.model.flow import Flow
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.pauses.scopes import Scope
@@ -98,6 +99,12 @@ def _check_place(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted |
         # The sender did not know the limit, or another worker has left the call. An expired call needs no permit.
         return to_limits(runtime, handler.flow, effect)
     return None
+
+
+def to_limits(runtime: Runtime, flow: Flow, effect: Effect, charges: Charges = ()) -> Rerouted:
+    """Return the outcome that moves a call to the stored queue in which it waits for permits."""
+    queue = flow.separate_queue(runtime.named_queue(unlimited_queue(effect.queue)), effect.name)
+    return Rerouted(Placement(queue, effect.rank, charges=charges))
 
 
 def _needs_keys(handler: TaskHandler, job: Job) -> bool:

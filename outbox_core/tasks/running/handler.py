@@ -37,7 +37,8 @@ from outbox_core.tasks.headers import RESULTS_OF, as_fields, tracing_headers
 from outbox_core.tasks.internals import default_options
 from outbox_core.tasks.running.attempt import REVOKED, Attempt
 from outbox_core.tasks.running.batch import QUIET_TRACER, Tracers, run_batch
-from outbox_core.tasks.running.charging import charge_newer_arguments, completed_charges, to_limits
+from outbox_core.tasks.running.charging import charge_newer_arguments, completed_charges
+from outbox_core.tasks.running.claimed import to_limits
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.running.named import KeyGiver, report_unmarked
 from outbox_core.tasks.sending.calls import build_call, rank_of
