@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import split_key
 from outbox_core.engine.limits import candidates
 from outbox_core.engine.limits.reading import Reading
 from outbox_core.engine.limits.round import Round
@@ -164,20 +163,19 @@ class Admission:
             gates = [Owner(quota, tenant_ids[0]) for quota in rules.quotas if not quota.is_divided]
         else:
             gates = [Owner(quota, one) for one in tenant_ids for quota in rules.quotas if not quota.per_key]
-        line_keys = set(backlog.take_freed_keys())
-        if not self.across_tenants:
-            line_keys = {key for key in line_keys if split_key(key)[0] in tenant_ids}
-            line_keys.update(gate.key for gate in gates if rules.may_park)
+        freed = [one for one in backlog.take_freed() if self.across_tenants or one.tenant_id in tenant_ids]
+        owners = {owner.key: owner for owner in (*freed, *gates)}
+        line_keys = [key for key, owner in owners.items() if rules.may_park and owner.quota.is_divided]
         reads_due_lines = self._is_for_lines or (self.across_tenants and rules.may_park)
         request = SurveyRequest(
-            keys=[gate.key for gate in gates],
+            keys=list(owners),
             tenant_ids=None if self.across_tenants else tenant_ids,
             backlogged=backlogged,
             per_tenant=candidates.calls_per_tenant(wanted, len(backlogged) or 1),
-            line_keys=sorted(line_keys),
+            line_keys=line_keys,
             rules=rules.digest() if reads_due_lines else "",
             per_line=min(wanted, _MAX_PER_LINE) + _SPARES_PER_LINE,
         )
-        reading = Reading(self.store.surveys, self._source, rules, gates, request)
+        reading = Reading(self.store.surveys, self._source, rules, request, owners.values(), gates)
         backlog.had_backlog = not reading.is_complete
         return reading

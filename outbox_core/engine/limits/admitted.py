@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.dispatch import timings
 from outbox_core.engine.dispatch.messages import Expected
+from outbox_core.engine.dispatch.pacing import Rate
 from outbox_core.engine.limits.admission import ALL_TENANTS
 from outbox_core.engine.model.effect import Claim, DueEffect
 from outbox_core.engine.model.stored_queues import broker_queue, is_parked, is_separate, unparked_queue
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.settle.held import HeldJobs
 
 _SAME_TIMER_S = 0.005
-_REFUSED_TURN_S = 0.25
-"""The delay of a turn that a refused claim passes on. Two queues with several limits may each wait for the other."""
+_RETURNING_WINDOW_S = 0.25
+_MAX_RETURNING = 3
 
 
 class AdmittedClaims:
@@ -48,6 +48,7 @@ class AdmittedClaims:
         self._limited_tenants: dict[str, set[str]] = defaultdict(set)
         self._timers: dict[tuple[str, str], float] = {}
         """When the first timer of each queue and tenant ends, for the waits that may become shorter."""
+        self._returning = Rate(runtime.clock, _RETURNING_WINDOW_S, _MAX_RETURNING)
 
     def claim(
         self, admission: Admission, turn: Turn, tenant_ids: Sequence[str], wanted: int, slowed: Sequence[WorkKind]
@@ -88,10 +89,9 @@ class AdmittedClaims:
         again = [] if has_own_share and not admission.last.has_hidden_calls else admission.last.again
         self._planner.note_admitted(admission.queue, again, claim, used_s)
         self._set_timers(admission, again, competitors=0 if claimed else others)
-        least_s = 0.0 if claimed or admission.has_one_limit else _REFUSED_TURN_S
         for limit in admission.last.limits:
             if limit.next_turn is not None:
-                self._pass_turn(limit, replace(limit.next_turn, wait_s=max(least_s, limit.next_turn.wait_s)))
+                self._pass_turn(limit, limit.next_turn, may_return=not (claimed or admission.has_one_limit))
         return claim
 
     def _set_timers(self, admission: Admission, again: Collection[str], *, competitors: int) -> None:
@@ -122,21 +122,28 @@ class AdmittedClaims:
         """Note a timer and return True, unless one is set that ends no later. That timer's claim sets the next."""
         now = self._runtime.clock.monotonic()
         self._timers = {key: ends_at for key, ends_at in self._timers.items() if ends_at > now}
-        if (
-            delay_s > timings.HORIZON_S
-            or self._timers.get((queue, tenant_id), math.inf) < now + delay_s + _SAME_TIMER_S
-        ):
+        first_at = self._timers.get((queue, tenant_id), math.inf)
+        if delay_s > timings.HORIZON_S or first_at < now + delay_s + _SAME_TIMER_S:
             return False
         self._timers[queue, tenant_id] = now + delay_s
         return True
 
-    def _pass_turn(self, limit: QueueLimit, turn: NextTurn) -> None:
-        """Plan a claim for the queue whose turn is next or, if this worker does not consume it, tell those that do."""
+    def _pass_turn(self, limit: QueueLimit, turn: NextTurn, *, may_return: bool) -> None:
+        """Plan a claim for the queue whose turn is next or, if this worker does not consume it, tell those that do.
+
+        Two queues with several limits can each wait for the other, so frequent turns that `may_return` are delayed.
+        """
         if self._runtime.named_queue(turn.queue) == limit.queue:  # A worker of release 0.5.0 serves that form itself.
             return
         if broker_queue(turn.queue) in self._pool.duties().queues:
-            effect = DueEffect(limit.tenant_id, turn.queue, turn.wait_s)
-            message = Expected(effect, cause="turn") if turn.wait_s else Expected(effect)
+            wait_s = turn.wait_s
+            if may_return and not wait_s:
+                wait_s = _RETURNING_WINDOW_S if self._returning.recent() >= _MAX_RETURNING else 0.0
+                self._returning.note(1)
+            if limit.quota.is_divided and not limit.is_slots:
+                self._runtime.backlogs[self._runtime.named_queue(turn.queue)].freed.append(limit.owner)
+            effect = DueEffect(limit.tenant_id, turn.queue, wait_s)
+            message = Expected(effect, cause="turn") if wait_s else Expected(effect)
             self._planner.receive(message)
         elif not turn.is_timed:
             self._planner.ask_others(turn.queue)

@@ -5,6 +5,10 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from outbox_core.engine.limits.turns import Owner
 
 _MAX_FREED = 64
 
@@ -19,8 +23,8 @@ class Backlog:
     """Whether the last claim found more due effects than its first read could return."""
     has_concurrency: bool = False
     """Whether a claim has met a limiter with a concurrency, which an override may have given to one tenant."""
-    freed_keys: deque[str] = field(default_factory=lambda: deque(maxlen=_MAX_FREED))
-    """The limiters whose permits this process has freed. The next claim reads their lines."""
+    freed: deque[Owner] = field(default_factory=lambda: deque(maxlen=_MAX_FREED))
+    """The limiters of tenants and keys that have a free permit. The next claim reads them and their lines."""
     searched_to: str | None = None
     """The digest at which the search for other keys continues, or None if no search is in progress."""
     search_ends: int = 0
@@ -32,9 +36,9 @@ class Backlog:
     checked_to: str = ""
     """The line at which the sweep continues to check that parked calls have lines."""
 
-    def take_freed_keys(self) -> list[str]:
-        """Remove and return `freed_keys`. Another thread may add some meanwhile."""
-        return [self.freed_keys.popleft() for _ in range(len(self.freed_keys))]
+    def take_freed(self) -> list[Owner]:
+        """Remove and return the `freed` limiters. Another thread may add some meanwhile."""
+        return [self.freed.popleft() for _ in range(len(self.freed))]
 
 
 class Backlogs(dict[str, Backlog]):

@@ -253,7 +253,7 @@ class Limiter:
     @property
     def wait_s(self) -> float:
         """The time until the hold and the rate allow another start."""
-        held_s = (self.held_until - self.now).total_seconds()
+        held_s = min(_seconds(self.held_until, self.now), LONGEST_WAIT_S)
         return max(self.rate_wait_s, held_s + 0.001 if held_s > 0 else 0.0)
 
     @property

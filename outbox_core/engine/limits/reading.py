@@ -29,8 +29,15 @@ class Reading:
     """The reads of one claim. Each limiter is read once. Creating it makes the first read."""
 
     def __init__(
-        self, surveys: Surveys, source: Source, rules: Rules, gates: Sequence[Owner], request: SurveyRequest
+        self,
+        surveys: Surveys,
+        source: Source,
+        rules: Rules,
+        request: SurveyRequest,
+        owners: Collection[Owner],
+        gates: Sequence[Owner],
     ) -> None:
+        """`owners` are those of the request's limiters, and include the `gates`."""
         self.surveys = surveys
         self.source = source
         self.rules = rules
@@ -46,9 +53,9 @@ class Reading:
         """The effects that lack a key or a cost, by id."""
         self.is_complete = self.first.is_complete
         """Whether no due effect that is not parked can be hidden behind those that were read."""
-        self._add(self.first, gates)
+        self._add(self.first, owners)
         self.gates = [self.limits[owner.key] for owner in gates]
-        """The limiters that were known before any effect was read."""
+        """The limiters that all the effects of a tenant need, and that are known before any effect is read."""
 
     def _add(self, survey: Survey, owners: Iterable[Owner]) -> None:
         for owner in owners:

@@ -33,7 +33,7 @@ def note_freed(runtime: EngineRuntime, effect: Effect) -> None:
     rules = Rules(runtime, effect.queue)
     if rules.may_park:
         owners = rules.owners(effect.tenant_id, effect.charges)
-        runtime.backlogs[rules.queue].freed_keys.extend(owner.key for owner in owners if owner.quota.is_divided)
+        runtime.backlogs[rules.queue].freed.extend(owner for owner in owners if owner.quota.is_divided)
     hint_permit(runtime.hints, effect.tenant_id, effect.queue)
 
 

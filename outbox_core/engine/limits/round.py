@@ -199,8 +199,11 @@ class Round:
     def _reserve(self, waiting: Sequence[Candidate]) -> None:
         usable = (call for call in self._calls if call in self._started or call.can_start)
         needed = {limit for call in usable for limit in call.limits}
-        gates = [gate for gate in self._reading.gates if gate.tenant_id in self._open_ids or not gate.quota.per_tenant]
-        unneeded = [gate for gate in gates if gate in self.limits and gate.is_open and gate not in needed]
+        reading = self._reading
+        gates = [gate for gate in reading.gates if gate.tenant_id in self._open_ids or not gate.quota.per_tenant]
+        considered = {limit for call in reading.calls.values() for limit in call.limits}
+        freed = [one for one in self.limits if one not in reading.gates and one not in considered]
+        unneeded = [one for one in (*gates, *freed) if one in self.limits and one.is_open and one not in needed]
         turns = reserved_turns(waiting, unneeded)
         tickets = new_tickets(waiting, self._started)
         if turns or tickets:

@@ -9,6 +9,7 @@ from outbox_core import Limit
 from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.limits.admission import Admission
 from outbox_core.engine.limits.charges import Charge, Key, charge_fields
+from outbox_core.engine.limits.refunds import note_freed
 from outbox_core.engine.limits.upkeep import sweep_limits
 from outbox_core.engine.model.stored_queues import parked_queue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
@@ -108,6 +109,20 @@ def test_a_debounced_call_is_not_claimed_or_parked_under_the_key_that_it_no_long
     claim = Admission(store, hourly.runtime, hourly.queue("fetch")).claim(["acme"], 1)
     assert not (claim and claim.effects)
     assert hourly.run("fetch") == [task_id]
+
+
+def test_a_freed_key_is_passed_to_the_line_of_another_task(harness):
+    users = by_key(Limit("users", concurrency=1, per_key=True))
+    keyed = Keyed(harness, ask=users, index=users)
+    keyed.put("ask", users="ann")
+    running = keyed.claim("ask")
+    keyed.put("index", 20, users="ann")
+    assert keyed.run("index") == []
+    assert keyed.parked()
+    keyed.finish(running)
+    note_freed(keyed.runtime, running.effects[0])
+    assert keyed.run("ask") == []
+    assert [limit.next_turn.queue for limit in keyed.last.limits] == [keyed.queue("index")]
 
 
 def test_a_paused_tenant_does_not_block_a_key(hourly):
