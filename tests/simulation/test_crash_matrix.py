@@ -57,8 +57,6 @@ NOT_STRUCK = {
     "limit_admin.use": FOR_PEOPLE,
     "limit_admin.key_texts": "it only keeps the text that an override shows",
     "limit_admin.charges": "it only finds the text that an override shows",
-    "limiters.use": FOR_PEOPLE,
-    "limiters.starts": FOR_PEOPLE,
     "effects.next_in_queue": FOR_PEOPLE,
     "effects.get": FOR_PEOPLE,
     "effects.list": FOR_PEOPLE,

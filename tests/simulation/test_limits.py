@@ -7,7 +7,9 @@ from functools import partial
 
 import pytest
 
+from tests.oracle.limit_ledger import Values
 from tests.simulation.workers import limit_plans
+from tests.simulation.workers.limited import Order, Rule, limited_site
 from tests.tiers import seeds
 
 pytestmark = [pytest.mark.promise("F01", "F02", "F06", "F07"), pytest.mark.timeout(900)]
@@ -48,3 +50,13 @@ def test_a_costly_call_starts_among_cheap_ones(seed):
 @pytest.mark.parametrize("seed", seeds(quick=0, long=3, soak=6))
 def test_other_keys_pass_the_backlog_of_a_full_key(seed):
     require_kept(limit_plans.flooded_key, seed)
+
+
+@pytest.mark.long
+def test_the_sweep_keeps_the_limiter_of_a_long_run():
+    with limited_site(0, {"task": [Rule("users", Values(concurrency=1), per_key=True)]}) as site:
+        for seconds in (30, 1):
+            site.act(site.send, Order("task", keys={"users": "ann"}, seconds=seconds))
+            site.simulation.scheduler.run_for(1)
+        assert site.violations() == []
+        assert len(site.ledger.runs) == 2

@@ -53,7 +53,7 @@ READS = frozenset(
         "effects.estimated_now",
         "effects.next_in_queue",
         "effects.limiter",
-        *("limiters.use", "limiters.starts", "limiters.controls", "limiters.operated"),
+        *("limiters.controls", "limiters.operated"),
         "effects.chord_checks",
         "effects.chord",
         "maintenance.revoked",
