@@ -1,5 +1,7 @@
 """Each component under its own role, with authentication and TLS."""
 
+from datetime import UTC, datetime
+
 import pytest
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure, ServerSelectionTimeoutError
@@ -69,6 +71,7 @@ def urls(site):
 
 def test_each_role_does_its_job_and_is_refused_the_rest(site, urls):
     site.env |= {"OUTBOX_MONGO_URL": urls["worker"], "OUTBOX_PRUNE_TICK": "2s"}
+    site.database.limiters.insert_one({"_id": "acme|idle", "idle_at": datetime(2020, 1, 1, tzinfo=UTC)})
     worker = site.worker(app=HOSTED, OUTBOX_EVENT_RETENTION="5s", OUTBOX_LIFECYCLE_RETENTION="1s")
     site.beat(app=HOSTED)
     site.run("outbox", "consumers", "register", "--tenant=acme", "cache", "--start=beginning")
@@ -95,6 +98,7 @@ def test_each_role_does_its_job_and_is_refused_the_rest(site, urls):
     site.run("outbox", "resume", "bot", "in-turn", "--why=test", "--by=me")
     site.assert_once(["task", "acme|e|s"])
     wait_until(lambda: not site.database.board_events.find_one() and not site.database.lifecycle_outbox.find_one(), 90)
+    wait_until(lambda: not site.database.limiters.find_one({"_id": "acme|idle"}), 90)
     assert (site.folder / "observed").exists()
     doctor = ("celery", "-A", HOSTED, "outbox", "doctor")
     for role in REFUSED:

@@ -129,7 +129,7 @@ def test_any_key_can_be_changed_and_is_printed_as_text(plans, kit, cli, key):
     sent = None if key == "" else key
     plans.send(sent, sent, "other", "other")
     kit.run_for("10s")
-    label = repr(Key.of(key).text)
+    label = repr(Key.of(key).text) if key else "'' (None)"
     assert f"key {label}" in cli("limits", "show", "plan")
     assert f"key {label}" in cli("limits")
     assert f"plan for key {label} is now" in cli("limits", "set", "plan", "--key", str(key), "--rate=1/s", "--why=paid")

@@ -65,7 +65,9 @@ class LimitSetting:
     @property
     def key_label(self) -> str:
         """The key in quotes and with escapes, so that it cannot be mistaken for other text, or else its digest."""
-        return self.key_digest if self.key is None else repr(self.key)
+        if self.key is None:
+            return self.key_digest
+        return repr(self.key) if self.key else "'' (None)"
 
     @property
     def whose(self) -> str:
