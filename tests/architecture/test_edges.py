@@ -58,6 +58,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/deadlines.py",
     "outbox_core/tasks/periodic/entries.py",
     "outbox_core/tasks/periodic/firing.py",
+    "outbox_core/tasks/sending/limits.py",  # The key and cost functions are user code.
     "outbox_core/tasks/result_polling.py",
     "outbox_core/tasks/running/attempt.py",
     "outbox_core/tasks/running/batch.py",
@@ -199,6 +200,10 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "workflows",
         "results",
         "limiters",
+        "surveys",  # A limit can be shared by all tenants.
+        "lines",  # As above.
+        "limited_calls",  # The places and charges of waiting calls, without their arguments.
+        "limit_admin",  # As above, and the overrides and debts of limits.
         "schedules",
         "task_schedules",
         "declarations",
