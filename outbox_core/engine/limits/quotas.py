@@ -30,10 +30,10 @@ MAX_LIMITS = 5
 """The most limits that one task can have."""
 
 _MAX_CONCURRENCY = 1_000
-_MAX_BURST = 1_000_000
+_MAX_BURST = 1_000_000_000
 _RATE = re.compile(r"(\d{1,9}(?:\.\d{1,20})?)(?:/([smh]))?", re.ASCII)
 _PERIOD_S = {"s": 1, "m": 60, "h": 3_600}
-_RATE_RANGE = (1 / (365 * 86_400), 100_000)
+_RATE_RANGE = (1 / (365 * 86_400), 10_000_000)
 _NO_RATE = re.compile(r"0(\.0*)?(/[smh])?")
 
 
@@ -271,7 +271,7 @@ def _parse_rate(value: object) -> float:
     rate = float(found[1]) / _PERIOD_S[found[2] or "s"] if found else 0.0
     if not _RATE_RANGE[0] <= rate <= _RATE_RANGE[1]:
         raise InvalidInputError(
-            f'rate_limit: {value!r:.80} is not a rate above 0 and up to 100000/s; use for example "10/s", "100/m" '
+            f'rate_limit: {value!r:.80} is not a rate above 0 and up to 10000000/s; use for example "10/s", "100/m" '
             'or "500/h"'
         )
     return rate
