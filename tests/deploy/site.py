@@ -16,7 +16,7 @@ from pathlib import Path
 from celery import Celery
 from pymongo import MongoClient
 
-from outbox_core import DurableTask, install
+from outbox_core import DurableTask, Limit, install
 from outbox_core.dev import Supervisor
 from outbox_core.settings import Settings
 from tests.acceptance.stack import BOTS, ROOT, SHORT
@@ -97,6 +97,18 @@ class Site:
             finally:
                 stop.set()
                 sender.result()
+
+
+def add_fetch(app):
+    """Add a task that may start once an hour for each host."""
+    hosts = Limit("site-hosts", rate_limit="1/h", per_key=True).using(key=lambda host: host)
+    limits = [hosts, Limit("site-plan", concurrency=5, per_tenant=True)]
+
+    @app.task(name="fetch", base=DurableTask, bind=True, transactional=True, shared=False, limit=limits)
+    def fetch(self, _host):
+        self.transaction.database.counted.insert_one({"effect_id": self.request.id}, session=self.transaction.session)
+
+    return fetch
 
 
 def add_tally(app):

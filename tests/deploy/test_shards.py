@@ -16,7 +16,7 @@ from outbox_core.engine.store.polling import LimitReads
 from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo.abandoned import driver_info
 from outbox_core.stores.mongo.admin import SHARD_KEYS
-from tests.deploy.site import HOSTED
+from tests.deploy.site import HOSTED, add_fetch
 from tests.stores.mongo.test_query_plans import profiled
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
@@ -200,6 +200,43 @@ def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_no_task(
     assert (merged.id, late.duplicate) == (held.id, False)
     assert shards[1].trigger_effects.find_one({"event_id": held.id})["merged_calls"] == 2
     assert shards[1].trigger_effects.find_one({"event_id": late.id})["state"] == "pending"
+
+
+@pytest.mark.soak
+def test_calls_on_two_shards_wait_in_one_line_and_are_seen_by_operators(site, shards):
+    site.run("outbox", "schema", "--shard")
+    site.database.create_collection("counted")
+    site.database.client.admin.command("split", "outbox.trigger_effects", middle={"tenant_id": "m"})
+    site.database.client.admin.command("moveChunk", "outbox.trigger_effects", find={"tenant_id": "z"}, to="two")
+    fetch = add_fetch(site.tally.app)
+    outbox = site.outbox
+    who = {"by": "me", "why": "test"}
+
+    def parked():
+        return [shard.trigger_effects.count_documents({"queue": {"$regex": "#parked:"}}) for shard in shards]
+
+    worker = site.worker(app="tests.deploy.keyed_application")
+    fetch.apply_async(["busy"], task_id="first", tenant="a")
+    site.assert_once(["first"])
+    waiting = [fetch.apply_async(["busy"], task_id=f"t{number}", tenant="az"[number % 2]).id for number in range(60)]
+    fetch.apply_async(["other"], task_id="other", tenant="z")
+    site.assert_once(["first", "other"])
+    wait_until(lambda: parked() == [30, 30], 90, "the parking")
+    assert "its key is 'busy'" in outbox.task("t1").reasons[0]
+    overview = outbox.overview()
+    assert (sum(overview.wanted.values()), overview.oldest_due, overview.unknown) == (0, {}, frozenset())
+    assert outbox.find_tasks("t1").change("move", to="celery", **who).failed == 0
+
+    worker.kill()
+    outbox.set_limit("site-hosts", key="busy", rate_limit="100/s", **who)
+    overview = outbox.overview()
+    assert sum(overview.wanted.values()) >= 1
+    assert overview.oldest_due
+    site.worker(app="tests.deploy.keyed_application")
+    site.assert_once(["first", "other", *waiting])
+    wait_until(lambda: not site.database.trigger_effects.find_one({"state": {"$ne": "done"}}), 90, "the last outcomes")
+    site.run("outbox", "erase-tenant", "z", "--yes", "--why", "test")
+    assert "z|" not in str(list(site.database.limiters.find()))
 
 
 @pytest.mark.soak
