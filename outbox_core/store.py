@@ -355,6 +355,9 @@ class LimitedCalls(Protocol):
         A queue without any line, as release 0.6.0 can leave one, counts as one due line, because it needs a sweep.
         """
 
+    def has_outdated_line(self, queue: str, rules: str) -> bool:
+        """Return whether the time of a parked queue's line was computed under other limits than these `rules`."""
+
     def due_calls(
         self, queue: str, until: datetime, limit: int, paused: Collection[str] = ()
     ) -> Sequence[StoredEffect]:

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits.charges import DEFAULT_COST, charge_for
 from outbox_core.engine.limits.controls import Controls
+from outbox_core.engine.limits.lines import LONGEST_SLEEP
 from outbox_core.engine.limits.quotas import Quota
+from outbox_core.engine.limits.rules import rules_digest
 from outbox_core.engine.limits.turns import Owner
 from outbox_core.engine.model.stored_queues import is_keyed, limiter_key, queue_label
 from outbox_core.engine.pauses.scopes import PauseKind
@@ -66,6 +68,7 @@ class _Work:
         self._store = store
         self._quotas = quotas
         self.now = now
+        self._whole_controls = store.limiters.controls()
         self._sample: list[StoredEffect] = []
         self.demands = self._read_demands()
         """Running work comes first."""
@@ -113,17 +116,24 @@ class _Work:
                 single += calls
         replaced = {call.queue for call in single}
         for queue in parked:
-            calls = [line.call for line in store.limited_calls.due_lines(queue, self.now, _SAMPLE, paused)]
+            calls = self._first_of_due_lines(queue, paused)
             self._sample += calls
             single += calls
         kept = [one._replace(due=0) if one.queue in replaced and not one.charges else one for one in counted]
         return [*kept, *(QueueDemand(one.queue, one.tenant_id, 0, 1, self.now, one.charges) for one in single)]
 
+    def _first_of_due_lines(self, queue: str, paused: Sequence[str]) -> list[StoredEffect]:
+        """After a change of a whole limit, every line counts until a worker has computed its time again."""
+        calls = self._store.limited_calls
+        quotas = self._quotas.get(limiter_key(queue))
+        is_outdated = quotas and calls.has_outdated_line(queue, rules_digest(quotas, self._whole_controls))
+        until = self.now + LONGEST_SLEEP if is_outdated else self.now
+        return [line.call for line in calls.due_lines(queue, until, _SAMPLE, paused)]
+
     def _read_controls(self) -> Controls:
         limiters = self._store.limiters
-        whole = limiters.controls()
-        overrides = dict(whole.overrides)
-        holds = dict(whole.holds)
+        overrides = dict(self._whole_controls.overrides)
+        holds = dict(self._whole_controls.holds)
         keys = sorted({owner.key for demand in self.demands for owner in self.owners(demand) if owner.quota.is_divided})
         for start in range(0, len(keys), _LIMITERS_PER_READ):
             found = limiters.controls_of(keys[start : start + _LIMITERS_PER_READ])

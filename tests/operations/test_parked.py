@@ -163,7 +163,7 @@ def test_an_erased_tenant_leaves_nothing_in_limiters_and_the_other_calls_run(mon
     outbox.hold_limit("plan", "1h", "acme", **WHO)
     later = outbox.store.maintenance.now() + HOUR
     shared_key = crawler.row(survivor)["line"]
-    outbox.store.limiters.set_waiting({}, {shared_key: Ticket(crawler.row(erased)["_id"], later, later, later)})
+    outbox.store.limiters.set_waiting({}, {shared_key: Ticket(crawler.row(erased)["_id"], *[later] * 4)})
     crawler.change("cancel", erased)
     crawler.work()
     cli("erase-tenant", "acme", "--yes", "--why", "test")

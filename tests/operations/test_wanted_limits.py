@@ -42,6 +42,17 @@ def test_parked_calls_want_one_process_for_each_due_key(crawler):
     assert wanted(crawler) == 0
 
 
+def test_a_changed_limit_wants_a_worker_until_one_has_read_the_lines(crawler):
+    crawler.define()
+    crawler.park()
+    crawler.outbox.store.workers.record(report(**limit_fields(crawler.outbox.runtime.declared_quotas()), stopped=True))
+    assert wanted(crawler) == 0
+    crawler.outbox.set_limit("hosts", rate_limit="12/h", **WHO)
+    assert wanted(crawler) == 1
+    crawler.work()
+    assert (wanted(crawler), crawler.fetched) == (0, ["a"])
+
+
 def test_due_keys_are_capped_by_the_other_limits(crawler):
     crawler.define(Limit("all", concurrency=2))
     for host in "abcd":

@@ -80,6 +80,11 @@ class MongoLimitedCalls:
             found = self._lines.aggregate(pipeline, batchSize=limit + 1)
             return [DueLine(StoredEffect(line["first"][0]), line["wake_at"]) for line in found]
 
+    def has_outdated_line(self, queue: str, rules: str) -> bool:
+        query = {"of_queue": unparked_queue(queue), "rules": {"$ne": rules}}
+        with translated():
+            return self._lines.find_one(query, ["_id"], sort=[("rules", 1)]) is not None
+
     def due_calls(self, queue: str, until: datetime, limit: int, paused: Collection[str] = ()) -> list[StoredEffect]:
         query = {**_due(until), "queue": queue, "tenant_id": {"$gt": "", "$nin": list(paused)}}
         return self._find(query, "due", limit, [("not_before", 1)])

@@ -1,0 +1,27 @@
+"""A task's page shows its keys and costs, and the limit that it waits for. A key stays text."""
+
+import pytest
+
+from outbox_core import Limit
+from tests.flower.test_routes import app, flower, kit, loaded  # noqa: F401 - fixtures
+from tests.flower.test_tree import PAGE, client, documents  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - the imported fixtures
+
+pytestmark = [pytest.mark.quick, pytest.mark.promise("O13"), pytest.mark.usefixtures("own_limits")]
+
+
+def test_the_page_of_a_parked_call_names_its_limit_key_and_cost(app, kit, client):
+    limit = Limit("hosts", rate_limit="1/s", per_key=True).using(key=str, cost=600)
+
+    @app.task(name="fetch", limit=limit, shared=False)
+    def fetch(host):
+        return host
+
+    fetch.delay("<b>host</b>")
+    fetch.apply_async(["<b>host</b>"], task_id="one")
+    kit.drain_and_run_all()
+    page = client.get(PAGE).text
+    assert "<b>host" not in page
+    assert "hosts: key &#x27;&lt;b&gt;host&lt;/b&gt;&#x27;, cost 600" in page
+    assert "<code>outbox limits set hosts --key &#x27;&lt;b&gt;host&lt;/b&gt;&#x27;</code>" in page
