@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_core import Limit
+from outbox_core import DurableTask, Limit
 from tests.flower.test_routes import app, flower, kit, loaded  # noqa: F401 - fixtures
 from tests.flower.test_tree import PAGE, client, documents  # noqa: F401 - fixtures
 
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.quick, pytest.mark.promise("O13"), pytest.mark.usefixt
 def test_the_page_of_a_parked_call_names_its_limit_key_and_cost(app, kit, client):
     limit = Limit("hosts", rate_limit="1/s", per_key=True).using(key=str, cost=600)
 
-    @app.task(name="fetch", limit=limit, shared=False)
+    @app.task(name="fetch", base=DurableTask, limit=limit, shared=False)
     def fetch(host):
         return host
 

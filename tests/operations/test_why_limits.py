@@ -8,6 +8,7 @@ import pytest
 
 from outbox_core import Limit
 from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.quotas import BURST_S
 from outbox_core.engine.model.workers import limit_fields
 from outbox_core.flower.display import with_code
 from outbox_core.operations.explain.history import moment
@@ -38,10 +39,10 @@ def test_the_limit_the_key_and_the_time_are_named(crawler, kit, is_parked):
     crawler.park("b", 3)
     crawler.park("a", 1)
     second = fetch.delay("a")
+    starts_at = moment(kit.now + timedelta(minutes=20, seconds=-BURST_S))
     if is_parked:
         kit.advance(1)
         crawler.work()
-    starts_at = moment(kit.now + timedelta(minutes=20, seconds=-is_parked))
     assert reasons(crawler, second) == (
         (
             "it shares the limit hosts, rate_limit=6/h per key; its key is 'a', and the next start is in 10 min; "

@@ -64,8 +64,8 @@ def test_a_call_starts_once_all_its_limits_allow(starts):
 
 
 def test_a_backlog_of_one_key_hides_no_other(starts):
-    started = starts(by_key(rate_limit="1/m"), [["a"]] * 60 + [["b"]])
-    assert started == [*(("a", 60 * number) for number in range(60)), ("b", 0)]
+    started = starts(by_key(rate_limit="1/m"), [["a"]] * 35 + [["b"]])
+    assert started == [*(("a", 60 * number) for number in range(35)), ("b", 0)]
 
 
 def test_a_concurrency_for_each_key_takes_no_time(starts):

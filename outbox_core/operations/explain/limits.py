@@ -59,7 +59,7 @@ def _wait(
     if limiter.rate and not may_overtake:
         cost_ahead = sum(cost_of([call.charges], limit.quota.key) for call in ahead)
         saved = capacity_of(limiter.rate, limiter.burst) - limiter.owed_now
-        wait_s = max(wait_s, round((cost_ahead + 1 - saved) / limiter.rate, 3))
+        wait_s = max(wait_s, (cost_ahead + 1 - saved) / limiter.rate)
     start = "after those" if ahead else "when a call ends"
     if wait_s > 0:
         start = f"at {moment(limiter.now + timedelta(seconds=min(wait_s, _LONGEST_WAIT_S)))} at the earliest"
