@@ -57,7 +57,7 @@ def test_a_worker_without_the_bot_does_not_apply_the_default_attempts(world):
 @pytest.mark.parametrize(
     "options",
     [
-        *({"rate_limit": value} for value in ("10 per second", "10/d", "-1/s", "nan", True, "9999999/s")),
+        *({"rate_limit": value} for value in ("10 per second", "10/d", "-1/s", "nan", True, "99999999/s")),
         *({"concurrency": value} for value in (0, "2", True)),
         {"per_tenant": True},
         {"ordering_key": "subject"},
