@@ -85,6 +85,8 @@ _POSITIONS_PER_READ = 1_000
 """Maximum number of log positions looked up per command."""
 
 _MAX_LINES = 200
+_ON_DEMAND = ["deadlines", "undone"]
+"""The ticks that are taken only while there is work for them, and so are never overdue."""
 _INDEXES = [(state, index) for state, index in STATE_INDEX.items() if state is not State.DONE]
 
 
@@ -370,7 +372,7 @@ class MongoMetricsStore:
         return ages
 
     def _ticks(self) -> dict[str, timedelta]:
-        found = self._of("ticks").find({}, {"next_at": 1, "now": NOW})
+        found = self._of("ticks").find({"_id": {"$nin": _ON_DEMAND}}, {"next_at": 1, "now": NOW})
         return latest_ticks((str(one["_id"]), age) for one in found if (age := age_of(one, "next_at")) is not None)
 
     def _consumers(self) -> list[ConsumerProgress]:

@@ -276,3 +276,10 @@ def test_an_invalid_number_hides_no_other_metric(harness: Harness, number: float
     assert seen.undrained == {"acme": 1, "other": 1}
     assert set(seen.oldest_undrained) == {"acme", "other"}
     assert all(isfinite(value) for value in seen.counts.values())
+
+
+def test_a_tick_that_is_taken_only_when_needed_is_never_overdue(harness):
+    for name in ("deadlines", "undone", "sweep"):
+        assert harness.store.maintenance.tick_due(name, timedelta(seconds=1))
+    harness.advance(timedelta(hours=1))
+    assert list(harness.store.metrics.read(TOP).ticks_overdue) == ["sweep"]
