@@ -39,6 +39,9 @@ _MAX_STARTS = 32
 _MAX_READ_AHEAD = 16
 """With up to this many tenants, the first read of a backlog includes their first effects, which saves a command."""
 
+_FIRST_BESIDE_LINES = 12
+"""How many of a tenant's first effects are read while lines supply most calls. They probably have a full key."""
+
 _MAX_PER_LINE = 8
 _SPARES_PER_LINE = 2
 
@@ -167,15 +170,21 @@ class Admission:
         owners = {owner.key: owner for owner in (*freed, *gates)}
         line_keys = [key for key, owner in owners.items() if rules.may_park and owner.quota.is_divided]
         reads_due_lines = self._is_for_lines or (self.across_tenants and rules.may_park)
+        digest = rules.digest() if reads_due_lines else ""
+        concurrencies = [quota.concurrency for quota in rules.own if quota.concurrency]
+        per_tenant = candidates.calls_per_tenant(wanted, len(backlogged) or 1)
         request = SurveyRequest(
             keys=list(owners),
             tenant_ids=None if self.across_tenants else tenant_ids,
             backlogged=backlogged,
-            per_tenant=candidates.calls_per_tenant(wanted, len(backlogged) or 1),
+            per_tenant=min(per_tenant, _FIRST_BESIDE_LINES) if backlog.had_lines and rules.has_keys else per_tenant,
             line_keys=line_keys,
-            rules=rules.digest() if reads_due_lines else "",
-            per_line=min(wanted, _MAX_PER_LINE) + _SPARES_PER_LINE,
+            with_due_lines=reads_due_lines,
+            rules=digest if self._is_for_lines or (reads_due_lines and backlog.has_outdated_lines) else "",
+            per_line=min(wanted, _MAX_PER_LINE, *concurrencies) + _SPARES_PER_LINE,
         )
         reading = Reading(self.store.surveys, self._source, rules, request, owners.values(), gates)
         backlog.had_backlog = not reading.is_complete
+        backlog.had_lines = any(line.first for line in reading.lines.values())
+        backlog.has_outdated_lines = bool(digest) and any(line.rules != digest for line in reading.lines.values())
         return reading

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.turns import Owner
 
 _MAX_FREED = 64
+_BUSY_S = 2.0
 
 
 @dataclass(slots=True)
@@ -21,6 +22,8 @@ class Backlog:
     """The tenant that was served last, if no whole limit stores that."""
     had_backlog: bool = False
     """Whether the last claim found more due effects than its first read could return."""
+    had_lines: bool = False
+    """Whether the last claim found parked calls."""
     has_concurrency: bool = False
     """Whether a claim has met a limiter with a concurrency, which an override may have given to one tenant."""
     freed: deque[Owner] = field(default_factory=lambda: deque(maxlen=_MAX_FREED))
@@ -29,12 +32,20 @@ class Backlog:
     """The digest at which the search for other keys continues, or None if no search is in progress."""
     search_ends: int = 0
     """How often that search has reached the last key without finding a call that can start."""
+    search_at: float = -math.inf
+    """When that search may continue."""
+    has_outdated_lines: bool = False
+    """Whether the last claim has found lines that were written under other limits."""
     started_at: float = -math.inf
     """When a claim last got an effect."""
     bulk_at: float = -math.inf
     """When calls may be parked in bulk again."""
     checked_to: str = ""
     """The line at which the sweep continues to check that parked calls have lines."""
+
+    def is_busy(self, now: float) -> bool:
+        """Return whether calls are starting, in which case searches and parking must leave time for them."""
+        return now < self.started_at + _BUSY_S
 
     def take_freed(self) -> list[Owner]:
         """Remove and return the `freed` limiters. Another thread may add some meanwhile."""

@@ -55,8 +55,6 @@ class Finder:
         self._suspects = suspects
         self._sampled = _by_tenant(reading.first.due)
         self._parked = {} if self._batch else _by_tenant(reading.parked_rows())
-        self.has_hidden_calls = False
-        """Whether another claim should follow at once, because it would consider other calls."""
 
     def of_lines(self) -> list[Candidate]:
         """Return the first calls of the lines that were read."""
@@ -175,7 +173,8 @@ class Finder:
         after = backlog.searched_to
         if after is None:
             after = f"{int(self._runtime.entropy.jitter() * 2**32) % 2**16:04x}"
-        size = _SEARCHED_IN_BULK if self._runtime.clock.monotonic() >= backlog.bulk_at else _SEARCHED
+        now = self._runtime.clock.monotonic()
+        size = _SEARCHED if backlog.is_busy(now) or now < backlog.bulk_at else _SEARCHED_IN_BULK
         rows = reading.surveys.of_later_keys(reading.source, quota.key, after, size, reading.now)
         calls = alternating(
             self._candidates(_by_tenant(row for row in rows if row["_id"] not in reading.calls)).values()
@@ -183,8 +182,7 @@ class Finder:
         is_at_end = len(rows) < size
         backlog.search_ends = 0 if any(call.can_start for call in calls) else backlog.search_ends + is_at_end
         backlog.searched_to = "" if is_at_end else quota.digest_in(read_charges(rows[-1]))
-        self.has_hidden_calls = backlog.search_ends <= 1
-        if not self.has_hidden_calls:
+        if backlog.search_ends > 1:
             backlog.search_ends = 0
             backlog.searched_to = None
         return calls

@@ -28,7 +28,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.handles import EngineStore
 
 _SOONEST_S = 0.001
-_BUSY_S = 2.0
+_SEARCH_GAP = 4
+"""The gap after a fruitless search is this multiple of its claim's duration."""
+
+_LONGEST_SEARCH_GAP_S = 0.5
 _BULK_GAP_WHEN_BUSY = 9
 """While calls start, the gap after parking in bulk is this multiple of its duration. Otherwise the two are equal."""
 
@@ -56,6 +59,9 @@ class Round:
         """The calls that it may start, in order."""
         self._started: list[Candidate] = []
         self._was_beaten = False
+        self._needs_search = False
+        self._found: list[Candidate] | None = None
+        """The calls of other keys, if it has searched for them."""
         self.again: list[str] = []
         """The tenants for which another claim may succeed at once."""
         self.has_hidden_calls = False
@@ -91,12 +97,13 @@ class Round:
 
     def claim(self, wanted: int, paused: Collection[str], known: set[str] | None, *, suspects: bool) -> Claim | None:
         """Claim up to `wanted` calls, and leave the others waiting. See `Admission.claim` for the arguments."""
+        began_at = self._runtime.clock.monotonic()
         finder = Finder(self._runtime, self._reading, paused, suspects=suspects)
         if self._open_ids or self._closed_ids:
             self._calls = self._find(finder, wanted, known)
-        self.has_hidden_calls = finder.has_hidden_calls
         claim = self._claim_chosen(wanted)
         self._leave_waiting(paused)
+        self._pace_search(began_at)
         self._backlog.has_concurrency |= any(limit.quota.concurrency for limit in self.limits)
         unread_ids = self._open_ids[wanted:]
         self.again = [one for one in self._open_ids if one in unread_ids or self._may_succeed(one, claim)]
@@ -119,9 +126,24 @@ class Round:
         if not open_ids:
             return []
         is_short = sum(call.can_start for call in calls) < wanted
-        if is_short and self._rules.has_keys and not self._reading.is_complete:
-            calls += finder.of_other_keys()
-        return calls
+        self._needs_search = is_short and self._rules.has_keys and not self._reading.is_complete
+        if self._needs_search and self._runtime.clock.monotonic() >= self._backlog.search_at:
+            self._found = finder.of_other_keys()
+        return [*calls, *(self._found or ())]
+
+    def _pace_search(self, began_at: float) -> None:
+        """Plan the claim that continues a search for other keys. While calls start, a fruitless one leaves a gap."""
+        backlog = self._backlog
+        now = self._runtime.clock.monotonic()
+        is_fruitless = self._found is not None and not any(call in self._started for call in self._found)
+        if is_fruitless and backlog.is_busy(now):
+            backlog.search_at = now + min(_SEARCH_GAP * (now - began_at), _LONGEST_SEARCH_GAP_S)
+        if not self._needs_search or backlog.searched_to is None:
+            return
+        if backlog.search_at > now:
+            self.waits += [Wait(self._queue, tenant_id, backlog.search_at - now) for tenant_id in self._open_ids]
+        else:
+            self.has_hidden_calls |= self._found is not None
 
     def _claim_chosen(self, wanted: int) -> Claim | None:
         choice = choose(self._calls, wanted)
@@ -219,7 +241,7 @@ class Round:
         has_more = parking.add_in_bulk(paused) if is_bulk else has_backlog
         parking.write([call.effect_id for call in self._started])
         if is_bulk:
-            gap = _BULK_GAP_WHEN_BUSY if began_at < backlog.started_at + _BUSY_S else 1
+            gap = _BULK_GAP_WHEN_BUSY if backlog.is_busy(began_at) else 1
             backlog.bulk_at = clock.monotonic() + gap * (clock.monotonic() - began_at)
         if has_more:
             wait_s = max(_SOONEST_S, backlog.bulk_at - clock.monotonic())

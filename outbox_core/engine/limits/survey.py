@@ -38,8 +38,10 @@ class SurveyRequest:
     """How many effects of each of those are read."""
     line_keys: Collection[str] = ()
     """The limiters whose lines are read, due or not."""
+    with_due_lines: bool = False
+    """Whether the first lines that are due are read too."""
     rules: str = ""
-    """If it is given, the first lines that are due, or have other rules, are read too."""
+    """If it is given, some lines with other rules are read too."""
     per_line: int = 2
     """How many calls of each line are read."""
 

@@ -87,7 +87,7 @@ class MongoSurveys:
             pipeline.append(
                 {"$unionWith": {"pipeline": [{"$documents": tenant_ids}, _first(due_now, request.per_tenant)]}}
             )
-        if request.line_keys or request.rules:
+        if request.line_keys or request.with_due_lines:
             pipeline.append(_from_limiters(self._line_stages(source.queue, request)))
         # Of these two indexes, only "queued" can be searched by tenant.
         index = "due" if request.tenant_ids is None else "queued"
@@ -107,12 +107,14 @@ class MongoSurveys:
         )
 
     def _line_stages(self, queue: str, request: SurveyRequest) -> Stages:
-        stages: Stages = [{"$match": {"_id": {"$in": [line_id(key, queue) for key in request.line_keys]}}}]
-        if request.rules:
-            due = {"of_queue": queue, "$expr": {"$lte": ["$wake_at", NOW]}}
+        ids = [line_id(key, queue) for key in request.line_keys]
+        stages: Stages = [{"$match": {"_id": {"$in": ids}}}]
+        if request.with_due_lines:
             in_order: Stages = [{"$match": {"of_queue": queue}}, {"$sort": {"wake_at": 1}}, {"$limit": MAX_DUE_LINES}]
+            due = [*in_order, {"$match": {"_id": {"$nin": ids}, "$expr": {"$lte": ["$wake_at", NOW]}}}]
+            stages = [*stages, _from_limiters(due)] if ids else due
+        if request.rules:
             outdated = {"of_queue": queue, "rules": {"$ne": request.rules}}
-            stages.append(_from_limiters([*in_order, {"$match": due}]))
             stages.append(_from_limiters([{"$match": outdated}, {"$sort": {"rules": 1}}, {"$limit": MAX_DUE_LINES}]))
         first = [
             {"$match": {"queue": parked_queue(queue), **IS_PARKED}},
