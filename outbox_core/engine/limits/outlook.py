@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.engine.limits.controls import UNCERTAIN_WAIT_S
 from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.limits.parking import LONG_WAIT_S
+from outbox_core.engine.limits.quotas import BURST_S
 from outbox_core.engine.model.stored_queues import parked_queue
 
 if TYPE_CHECKING:
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.choice import Candidate
     from outbox_core.engine.limits.reading import Reading
     from outbox_core.engine.runtime import EngineRuntime
+
+_KEY_GAP_S = BURST_S / 2
+"""The least wait for a key. Many keys open one after another, and their limiters save the rate that is used late."""
 
 
 class Wait(NamedTuple):
@@ -70,4 +74,5 @@ def waits_of(
 
 
 def _shortest(seconds: Iterable[float]) -> float:
-    return min((one for one in seconds if one > 0), default=0.0)
+    """Return the shortest of the waits for keys, or 0 if there is none."""
+    return min((max(one, _KEY_GAP_S) for one in seconds if one > 0), default=0.0)

@@ -13,7 +13,6 @@ from outbox_core.common.ids import join_key
 from outbox_core.engine.limits.charges import read_charges
 from outbox_core.engine.limits.limiters import RESERVED_FOR
 from outbox_core.engine.limits.lines import LINE, LONGEST_SLEEP, LineChange, line_id
-from outbox_core.engine.limits.survey import MAX_DUE_LINES
 from outbox_core.engine.limits.turns import QueueLimit
 
 if TYPE_CHECKING:
@@ -124,7 +123,7 @@ class Parking:
         changes = [change for line in read if (change := self._change(line, gone))]
         opened = {limit.key: self._wake_time(limit) for limit in self._moving}
         self.wake_times += opened.values()
-        has_other_lines = len(read) >= MAX_DUE_LINES and any(map(self._ends_turn, changes))
+        has_other_lines = reading.may_hide_lines and any(map(self._ends_turn, changes))
         has_other_calls = any(row.get(LINE) for rows in self._moving.values() for row in rows)
         self.has_uncovered_calls = has_other_lines or has_other_calls
         if changes or opened:
@@ -152,7 +151,8 @@ class Parking:
         if wake_at > now:
             is_current = line.wake_at > now and abs(wake_at - line.wake_at) < _RECHECK / 2
         else:  # A line that was served goes behind the other due ones.
-            is_current = line.wake_at <= now and 0 < len(left) == len(first)
+            was_served = len(left) < len(first) or not left
+            is_current = line.wake_at <= now and not (was_served and self._reading.may_hide_lines)
         is_unchanged = is_current and line.has_calls and line.rules == self._rules
         return None if is_unchanged else LineChange(line, wake_at, has_calls=True)
 

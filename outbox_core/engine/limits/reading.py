@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.limits.charges import cost_of, read_charges
 from outbox_core.engine.limits.choice import Candidate
 from outbox_core.engine.limits.lines import LINE
+from outbox_core.engine.limits.survey import MAX_DUE_LINES
 from outbox_core.engine.limits.turns import Owner, QueueLimit
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
@@ -69,6 +70,11 @@ class Reading:
     def gates_of(self, tenant_id: str) -> list[QueueLimit]:
         """Return the gates that all of a tenant's effects need."""
         return [gate for gate in self.gates if not gate.quota.per_tenant or gate.tenant_id == tenant_id]
+
+    @property
+    def may_hide_lines(self) -> bool:
+        """Whether more lines may be due than were read."""
+        return len(self.first.lines) >= MAX_DUE_LINES
 
     def parked_rows(self) -> list[Row]:
         """Return the first calls of the lines that were read with their calls."""

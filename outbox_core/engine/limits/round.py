@@ -191,7 +191,19 @@ class Round:
         has_calls = any(call in self._started or call.can_start for call in own)
         gates = self._reading.gates_of(tenant_id)
         is_open = all(gate.is_open for gate in gates)
-        return claim is not None and has_calls and is_open and self._may_have_more(tenant_id)
+        if claim is None or not (has_calls and is_open):
+            return False
+        return self._may_have_open_keys() if self._reading.lines else self._may_have_more(tenant_id)
+
+    def _may_have_open_keys(self) -> bool:
+        """Return whether a claim that has read lines may have left a call that its tenant and keys allow to start."""
+        reading = self._reading
+        rows = (*reading.parked_rows(), *reading.first.due)
+        considered = {call.tenant_id for call in reading.calls.values()}
+        has_other_tenants = any(row["tenant_id"] not in considered for row in rows)
+        has_uncovered = not reading.is_complete and any(not call.line for call in self._started)
+        has_open_key = any(call.can_start for call in reading.calls.values())
+        return has_other_tenants or reading.may_hide_lines or has_uncovered or has_open_key
 
     def _may_have_more(self, tenant_id: str) -> bool:
         """Return whether a tenant may have due calls that this claim has not started. A new call announces itself."""
