@@ -32,8 +32,11 @@ LINE = "line"
 ANY_TENANT = "outbox.lines"
 """The tenant in a notice about due lines, which may have the calls of any tenant."""
 
+RECHECKED_AFTER = timedelta(seconds=20)
+"""From this age, sweeps wake the oldest lines. A change by release 0.6.0, or by a killed command, wakes none."""
+
 LONGEST_SLEEP = timedelta(hours=1)
-"""The longest time for which a line is not read. It bounds the delay if a change of its limiter has not woken it."""
+"""The longest time for which a line is not read. It matters if there are more than the sweeps can wake."""
 
 
 def line_id(limiter_key: str, queue: str) -> str:
@@ -83,6 +86,9 @@ class LineStore(Protocol):
 
     def wake(self, prefixes: Collection[str]) -> None:
         """Make the lines due whose ids begin with any of these. A limiter's key selects the lines of all queues."""
+
+    def wake_oldest(self, queue: str) -> None:
+        """Make a few lines due: those that were written longest ago, and at least RECHECKED_AFTER ago."""
 
     def wake_times(self) -> Mapping[str, datetime]:
         """Return when the first line of each stored queue is due."""

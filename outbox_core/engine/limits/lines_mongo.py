@@ -12,7 +12,7 @@ from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
 from outbox_core.common.payload import stored_count, stored_text, stored_time
 from outbox_core.engine.limits.charges import unchanged_charges
 from outbox_core.engine.limits.limiters_codec import IDLE_AT, LIMITERS
-from outbox_core.engine.limits.lines import LINE, Line, line_id
+from outbox_core.engine.limits.lines import LINE, RECHECKED_AFTER, Line, line_id
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import parked_queue
@@ -43,6 +43,7 @@ FIRST_LINES: list[dict[str, Any]] = [
 
 _UNPARKED_PER_WRITE = 1_000
 _CHECKED_LINES = 200
+_WOKEN_LINES = 64
 _ANY_TENANT = {"$gt": ""}
 _NEXT_VERSION = {"$sum": ["$version", 1]}
 
@@ -127,6 +128,15 @@ class MongoLines:
             if prefixes:
                 self._lines.bulk_write([waking(prefix, now) for prefix in prefixes])
 
+    def wake_oldest(self, queue: str) -> None:
+        now = estimated_now(self._database)
+        query = {"of_queue": queue, "written_at": {"$lt": now - RECHECKED_AFTER}}
+        with translated():
+            found = self._lines.find(query, ["_id"], sort=[("written_at", 1)], limit=_WOKEN_LINES)
+            if ids := [line["_id"] for line in found]:
+                update = [{"$set": {"wake_at": {"$min": ["$wake_at", now]}, "written_at": NOW}}]
+                self._lines.update_many({"_id": {"$in": ids}, "of_queue": queue}, update, hint=BY_ID)
+
     def wake_times(self) -> Mapping[str, datetime]:
         with translated():
             return decode_wake_times(list(self._lines.aggregate(FIRST_LINES)))
@@ -151,7 +161,7 @@ def _changing(queue: str, rules: str, change: LineChange) -> UpdateOne:
     if change.wake_at is None:
         fields |= {"of_queue": "$$REMOVE", "wake_at": "$$REMOVE", IDLE_AT: NOW}
     else:
-        fields["wake_at"] = change.wake_at
+        fields |= {"wake_at": change.wake_at, "written_at": NOW}
     return UpdateOne({"_id": line_id(line.limiter_key, queue), "$expr": is_unchanged}, [{"$set": fields}])
 
 
@@ -160,6 +170,7 @@ def _opening(queue: str, rules: str, key: str, wake_at: datetime) -> UpdateOne:
         "of_queue": {"$literal": queue},
         "limiter": {"$literal": key},
         "has_calls": True,
+        "written_at": {"$ifNull": ["$written_at", NOW]},
         "parked_at": {"$max": ["$parked_at", NOW]},
         "wake_at": {"$min": ["$wake_at", wake_at]},
         "rules": {"$literal": rules},

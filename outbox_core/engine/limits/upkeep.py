@@ -37,6 +37,7 @@ def _free_stranded(store: EngineStore, runtime: EngineRuntime, queue: str) -> No
     if not is_separate(queue):  # Release 0.6.0 has revoked them, and removed only the end of their queue's name.
         store.lines.unpark(queue)
         return
+    store.lines.wake_oldest(queue)
     backlog = runtime.backlogs[queue]
     lacking, backlog.checked_to = store.lines.missing(queue, backlog.checked_to)
     if lacking:

@@ -692,6 +692,8 @@ _KEYS = (
             # The lines that are due, and those that were written under other limits.
             _index("lines_due", "of_queue", "wake_at", partialFilterExpression={"of_queue": {"$exists": True}}),
             _index("lines_by_rules", "of_queue", "rules", partialFilterExpression={"of_queue": {"$exists": True}}),
+            # The sweep wakes the lines that were written longest ago.
+            _index("lines_by_age", "of_queue", "written_at", partialFilterExpression={"of_queue": {"$exists": True}}),
             # Polls read the holds and overrides of whole limits, and operators those of one limit's keys.
             _index("holds_by_limit", "limit", "held_until", partialFilterExpression={"held_until": {"$exists": True}}),
             _index("overrides_by_limit", "limit", "_id", partialFilterExpression={"override.at": {"$exists": True}}),

@@ -161,6 +161,16 @@ def test_the_sweep_gives_a_line_to_parked_calls_without_one(hourly):
     assert hourly.run("fetch") == waiting
 
 
+def test_the_sweep_notices_a_change_that_has_woken_no_line(hourly):
+    waiting = hourly.put("fetch", hosts="busy")
+    hourly.run("fetch")
+    hourly.override(BUSY, rate_limit="10/s")
+    hourly.harness.advance(MINUTE / 2)
+    assert hourly.run("fetch") == []
+    sweep(hourly)
+    assert hourly.run("fetch") == waiting
+
+
 def test_the_sweep_frees_a_parked_call_that_an_earlier_release_has_revoked(hourly):
     (task_id,) = hourly.put("fetch", hosts="busy")
     hourly.run("fetch")
