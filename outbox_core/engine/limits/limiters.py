@@ -342,8 +342,8 @@ class LimiterStore(Protocol):
         It checks one page of them, and returns the page's size.
         """
 
-    def exempt(self, queue: str, effect_ids: Collection[str], default_queue: str = "") -> None:
-        """Move those of the effects that are still pending in a limit's stored queue to the queue without the limit."""
+    def exempt(self, queue: str, effect_ids: Collection[str], to: str, default_queue: str = "") -> None:
+        """Move those of the effects that are still pending in a limit's stored queue to one that needs no permits."""
 
     def controls(self) -> Controls:
         """Return the overrides and unfinished holds of whole limits, and those that `mark_divided` has not marked."""

@@ -15,7 +15,6 @@ from outbox_core.engine.limits.limiters import ROW_FIELDS, Limiter
 from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.limits.lines_mongo import waking
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import unlimited_queue
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
@@ -102,14 +101,14 @@ class MongoLimiters:
     def delete_idle(self) -> int:
         return delete_idle(self._limiters, self._effects)
 
-    def exempt(self, queue: str, effect_ids: Collection[str], default_queue: str = "") -> None:
+    def exempt(self, queue: str, effect_ids: Collection[str], to: str, default_queue: str = "") -> None:
         query = {
             "_id": {"$in": list(effect_ids)},
             "tenant_id": {"$in": list({split_key(effect_id)[0] for effect_id in effect_ids})},
             "state": State.PENDING.value,
             "queue": one_queue(queue, default_queue, with_parked=True),
         }
-        update = {"$set": {"queue": unlimited_queue(queue) or None}, "$unset": {LINE: ""}}
+        update = {"$set": {"queue": to or None}, "$unset": {LINE: ""}}
         with translated():
             self._effects.update_many(query, update, hint=BY_ID)
 

@@ -11,7 +11,7 @@ from outbox_core.engine.limits.rules import Rules
 from outbox_core.engine.limits.survey import Source
 from outbox_core.engine.model.hints import hint_permit, hint_queue
 from outbox_core.engine.model.outcomes import DropReason
-from outbox_core.engine.model.stored_queues import broker_queue, is_left_queue
+from outbox_core.engine.model.stored_queues import broker_queue, is_left_queue, unlimited_queue
 from outbox_core.engine.run.runnable import drop_reason, is_stored_call_expired
 from outbox_core.errors import TransientError
 
@@ -99,7 +99,7 @@ def _exempt_expired(store: EngineStore, runtime: EngineRuntime, queue: str, tena
         waiting = effects.stored(row["_id"] for row in store.surveys.waiting(Source(queue), [tenant_id], size, now))
         expired = [effect_id for effect_id, row in waiting.items() if is_stored_call_expired(row, now)]
         if expired:
-            store.limiters.exempt(queue, expired)
+            store.limiters.exempt(queue, expired, unlimited_queue(queue))
             hint_queue(runtime.hints, tenant_id, broker_queue(queue))
         if 2 * len(expired) <= size:
             return

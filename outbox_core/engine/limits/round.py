@@ -14,7 +14,7 @@ from outbox_core.engine.limits.permits import Permits
 from outbox_core.engine.limits.tickets import new_tickets, reserved_turns
 from outbox_core.engine.model.effect import Reservation
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.stored_queues import is_parked, unlimited_queue
+from outbox_core.engine.model.stored_queues import is_parked, left_queue, task_of
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
@@ -262,11 +262,16 @@ class Round:
         self.has_hidden_calls |= has_unparked or parking.has_uncovered_calls
 
     def _exempt_lacking(self) -> None:
-        """Move the calls that lack a key or a cost to the queue without limits, where a worker computes these."""
+        """Move the calls that lack a key or a cost to their task's left queue, where a worker computes these.
+
+        In the shared queue, a backlog of them would be ahead of all newer calls of other tasks.
+        """
         lacking = self._reading.lacking
         if not lacking:
             return
-        self._store.limiters.exempt(self._rules.queue, lacking, self._runtime.default_queue)
+        queue = self._rules.queue
+        left = left_queue(queue, task_of(queue))
+        self._store.limiters.exempt(queue, lacking, left, self._runtime.default_queue)
         for tenant_id in dict.fromkeys(row["tenant_id"] for row in lacking.values()):
-            hint_queue(self._runtime.hints, tenant_id, unlimited_queue(self._rules.queue))
+            hint_queue(self._runtime.hints, tenant_id, left)
         self.has_hidden_calls = True

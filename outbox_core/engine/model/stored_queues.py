@@ -12,7 +12,7 @@ Either name can have one of these suffixes, which makes it a separate queue:
   does not say which, so ask the runtime. Under a limit, every claim needs a permit, even that of a retry.
 - `#limit:#left:CODE`, a left queue, has work that only the workers with a certain task, or with one version of its
   `on`, may claim. For example, if worker A claims a call of `invoice` that only worker B's release can run, A moves the
-  call to this queue, and B claims it there.
+  call to this queue, and B claims it there. Calls also wait there for the keys and costs that they lack.
 - `#limit:#endpoint:DIGEST` has the webhook deliveries to one URL that is busy or on hold.
 
 The separate queue of a task can have two more marks, directly after `QUEUE`:

@@ -13,6 +13,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.django_schemas import schema_headers
 from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.model.stored_queues import unkeyed_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import walk
 from outbox_core.tasks.internals import default_options, receivers_of
@@ -124,7 +125,8 @@ def scheduled_call(task: Any, key: str, name: str, tenant_id: str, call: Mapping
         raise InvalidInputError(f"task {task.name}: a schedule's call is above OUTBOX_MAX_EVENT_BYTES; pass an id")
     if isinstance(built.due, timedelta) and built.due:  # A countdown begins with each occurrence.
         built = replace(built, message=json.dumps({**json.loads(built.message), "eta": None}))
-    return replace(built, task_id="occurrence", trace={}, charges=())  # The functions may change meanwhile.
+    # The task's limits may change meanwhile, and release 0.6.0 must be able to claim the call after a rollback.
+    return replace(built, task_id="occurrence", trace={}, charges=(), queue=unkeyed_queue(built.queue))
 
 
 def _check(task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: Mapping[str, Any]) -> None:

@@ -27,7 +27,7 @@ from outbox_core.engine.model.outcomes import (
     Paused,
     Rerouted,
 )
-from outbox_core.engine.model.stored_queues import is_left_queue, is_separate, unlimited_queue
+from outbox_core.engine.model.stored_queues import is_left_queue, is_separate, left_queue, unlimited_queue
 from outbox_core.engine.run.runnable import drop_reason, is_paused
 from outbox_core.engine.run.running import acting_for, assigned, contended, running
 from outbox_core.engine.workflows.paths import PathChange
@@ -89,6 +89,9 @@ def _check_place(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted |
     needs_charges = handler.flow.lacks_charges(effect.charges) and not drop_reason(effect, job.now())
     if needs_charges and not has_attempts:  # It fails without running, and no limit would admit it.
         return None
+    if needs_charges and not needs_keys and not is_left_queue(effect.queue):
+        # Each call needs a process for this, so a backlog of them must not be ahead of other tasks' calls.
+        return Rerouted(Placement(left_queue(runtime.named_queue(effect.queue), effect.name), effect.rank))
     if needs_keys or needs_charges:
         if has_permit:  # Giving keys must use no permit, and is not done in a batch.
             return Rerouted(Placement(unlimited_queue(effect.queue), effect.rank))

@@ -267,6 +267,12 @@ def test_a_periodic_call_is_charged(app, asks, kit):
     assert asks.minutes("a") == [10, 35, 60]
 
 
+def test_a_schedule_stores_a_queue_that_the_previous_release_claims_from(app, asks, kit):
+    app.outbox.schedule_task("often", asks.task().s("a", 1).set(queue="celery"), every="10m")
+    (schedule,) = kit.outbox.twin.storage.documents("schedules").values()
+    assert "celery#limit:ask" in str(schedule)
+
+
 def test_a_call_that_an_operator_repeats_is_charged(app, asks, kit):
     result = asks.task().delay("a", 3)
     kit.run_to_the_end()

@@ -11,7 +11,7 @@ from outbox_core.engine.limits.admission import Admission
 from outbox_core.engine.limits.charges import Charge, Key, charge_fields
 from outbox_core.engine.limits.refunds import note_freed
 from outbox_core.engine.limits.upkeep import sweep_limits
-from outbox_core.engine.model.stored_queues import parked_queue
+from outbox_core.engine.model.stored_queues import left_queue, parked_queue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from tests.engine.limits.keyed import Keyed, by_key
 from tests.harness.faults import Death, Fault, FaultyStore, When
@@ -148,7 +148,7 @@ def test_a_deploy_that_removes_or_replaces_a_limit_reaches_the_parked_calls(harn
 def test_a_call_that_lacks_its_key_gets_no_permit(hourly):
     (task_id,) = hourly.put("fetch")
     assert hourly.run("fetch") == []
-    assert hourly.harness.row(f"acme|#task|{task_id}")["queue"] is None
+    assert hourly.harness.row(f"acme|#task|{task_id}")["queue"] == left_queue("", "fetch")
 
 
 def test_the_sweep_gives_a_line_to_parked_calls_without_one(hourly):
