@@ -13,8 +13,8 @@ from celery.signals import worker_ready
 from benchmarks.everyday_app import Job, app, base, main, record, work
 from outbox_core import Limit
 
-ACCOUNT_RATE = 100
-KEY_RATE = 20
+ACCOUNT_RATE = 50
+KEY_RATE = 10
 TOKEN_RATE = 10_000
 TRUE_COST = 500
 ESTIMATED_COST = 4 * TRUE_COST

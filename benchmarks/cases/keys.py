@@ -1,6 +1,6 @@
 """Several limits, keys and costs, on four workers of eight processes. Tasks take 20 ms unless stated otherwise.
 
-The whole limit allows 100 calls a second. A user may start 20 a second and run three at once, and a host may start 20 a
+The whole limit allows 50 calls a second. A user may start 10 a second and run three at once, and a host may start 10 a
 second. Backlogs are stored before the workers start. A share is the starts in 10 s, from 2 s after the last worker is
 ready, divided by what the rate allows. A wait runs from when the first worker is ready.
 
