@@ -195,6 +195,7 @@ _CHANGING = [
     Case(f"limits hold mail --for 1h {WHY}"),
     Case(f"limits release mail {WHY}"),
     Case(f"limits reset mail {WHY}"),
+    Case(f"limits unpark {WHY}"),
     Case(f"events erase default-2 {YES}", PROGRESS, JOURNAL),
     Case(f"events erase --subject acme-1 {YES}"),
     Case(f"events erase --search acme-2 {YES}", PROGRESS),

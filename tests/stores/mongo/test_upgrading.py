@@ -75,6 +75,7 @@ def test_workers_wait_for_every_unique_index():
         "named",
         "history",
         "deadlines",
+        "keys",
     }
 
 

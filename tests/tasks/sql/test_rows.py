@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from outbox_core.engine.keys.named import Named
+from outbox_core.engine.limits.charges import Charge, Key
 from outbox_core.engine.model.deadlines import Deadline
 from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.model.flow import OrderingKey
@@ -40,6 +41,7 @@ FULL = replace(
     place=Place(root="r", parent="p", later=("a", "b")),
     trace={"traceparent": "00-1-2-01"},
     deadline=Deadline(60_000),
+    charges=(Charge("#limit:users", Key.of("ann")), Charge("#limit:tokens", cost=2.5)),
 )
 ONLY_IN_MONGODB = {"is_staged", "expected", "calls_seen"}
 NOT_CARRIED = {
@@ -90,6 +92,7 @@ CALL = '"tenant_id":"acme","task_id":"t","bot_id":"add","message":"{}"'
                     FULL,
                     default_queue="",
                     deadline=None,
+                    charges=(),
                     named=None,
                     chord_write=replace(FULL.chord_write, outer=()),
                     unique=replace(FULL.unique, caller=""),
