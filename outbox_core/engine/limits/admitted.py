@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.settle.held import HeldJobs
 
 _SAME_TIMER_S = 0.005
-_RETURNING_WINDOW_S = 0.25
+_RETURNING_WINDOW_S = 0.5
+_RETURNING_GAP_S = 0.25
 _MAX_RETURNING = 3
 
 
@@ -138,7 +139,7 @@ class AdmittedClaims:
         if broker_queue(turn.queue) in self._pool.duties().queues:
             wait_s = turn.wait_s
             if may_return and not wait_s:
-                wait_s = _RETURNING_WINDOW_S if self._returning.recent() >= _MAX_RETURNING else 0.0
+                wait_s = _RETURNING_GAP_S if self._returning.recent() >= _MAX_RETURNING else 0.0
                 self._returning.note(1)
             if limit.quota.is_divided and not limit.is_slots:
                 self._runtime.backlogs[self._runtime.named_queue(turn.queue)].freed.append(limit.owner)

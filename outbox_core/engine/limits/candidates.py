@@ -168,6 +168,7 @@ class Finder:
         obstacles = (call.behind or call.blocker() for call in reading.calls.values())
         refusals = Counter(one.owner.quota for one in obstacles if one and one.quota.per_key)
         if not refusals:
+            backlog.searched_to = None
             return []
         quota = max(refusals, key=refusals.__getitem__)
         after = backlog.searched_to

@@ -65,6 +65,14 @@ def test_other_keys_pass_a_backlog_that_is_not_parked_yet(hourly):
     assert len(hourly.parked()) < 200
 
 
+def test_a_search_ends_when_no_key_refuses_any_more(hourly):
+    hourly.put("fetch", 40, hosts="busy")
+    hourly.runtime.backlogs[hourly.queue("fetch")].searched_to = "8"
+    admission = Admission(hourly.store, hourly.runtime, hourly.queue("fetch"))
+    assert admission.claim(["acme"], 1, paused=["acme"]) is None
+    assert not admission.last.again
+
+
 def test_a_line_that_is_not_due_is_not_read(hourly):
     hourly.put("fetch", 3, hosts="busy")
     hourly.run("fetch")
