@@ -97,7 +97,7 @@ def _settled(rate: object, capacity: object) -> dict[str, Any]:
 def _stored(rate: object, capacity: object, quota: Quota | None = None) -> dict[str, Any]:
     """Return the fields that split `owed` at the burst, and say when the limiter of a tenant or key is idle."""
     paying_ms = {"$min": [{"$divide": [{"$multiply": ["$owed", 1000]}, rate]}, LONGEST_WAIT_S * 1000]} if rate else 0
-    idle_at = {"$add": ["$granted_at", IDLE_AFTER // _MS, paying_ms]}
+    idle_at = {"$add": ["$granted_at", IDLE_AFTER // _MS, {"$cond": [rate, paying_ms, 0]}]}
     is_divided = quota.is_divided if quota else f"${IDLE_AT}"
     return {
         "owed": {"$min": ["$owed", capacity]},
@@ -107,7 +107,10 @@ def _stored(rate: object, capacity: object, quota: Quota | None = None) -> dict[
 
 
 HAS_RATE = {"granted_at": {"$type": "date"}, "rate": {"$gt": 0}}
-"""The filter that `refunding` and `adding_cost` need."""
+"""The filter that `refunding` needs."""
+
+HAS_GRANTED = {"granted_at": {"$type": "date"}, "rate": {"$gte": 0}}
+"""The filter that `adding_cost` needs. An operator may have restored a rate that the last grant did not have."""
 
 _OWN_CAPACITY = {"$max": [{"$sum": ["$burst"]}, {"$add": [1, {"$multiply": ["$rate", BURST_S]}]}]}
 

@@ -95,7 +95,7 @@ class MongoLimiters:
         self._write([*updates, *self._waking(one.key for one in unused)])
 
     def add_cost(self, key: str, difference: float) -> None:
-        update = UpdateOne({"_id": key, **codec.HAS_RATE}, codec.adding_cost(difference))
+        update = UpdateOne({"_id": key, **codec.HAS_GRANTED}, codec.adding_cost(difference))
         self._write([update, *self._waking([key] if difference < 0 else [])])
 
     def delete_idle(self) -> int:

@@ -60,6 +60,18 @@ def test_a_reported_cost_changes_the_debt_at_once(harness, difference, minutes):
     assert keyed.run("ask") == [second]
 
 
+def test_a_cost_is_booked_although_the_rate_was_off_when_its_call_started(harness):
+    keyed = Keyed(harness, ask=by_cost(Limit("tokens", rate_limit="100/m", concurrency=5)))
+    keyed.override("#limit:tokens", rate_limit=None)
+    keyed.put("ask", 2, tokens=1)
+    keyed.run("ask")
+    keyed.override("#limit:tokens", rate_limit="100/m")
+    keyed.store.limiters.add_cost("#limit:tokens", 500)
+    assert keyed.run("ask") == []
+    harness.advance(6 * MINUTE)
+    assert keyed.run("ask")
+
+
 def test_a_task_with_two_limits_starts_although_others_keep_each_full(harness):
     first = Limit("first", concurrency=1)
     second = Limit("second", concurrency=1)
