@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
+from outbox_core.common.tags import TAGS, read_tags
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import LAUNCH, TASK
 from outbox_core.engine.model.outcomes import DISCARDED
@@ -56,6 +57,8 @@ class StoredTask:
     its path: it is the place that the run came to, such as "step 'pay'". `due_at` is then the time of the next try.
 
     A task that is `undone` cannot run again, although its undos may not have ended. It is terminated at its `deadline`.
+
+    `tags` has the tags that the call was given or has inherited. Escape their values for display.
     """
 
     task_id: str
@@ -88,6 +91,7 @@ class StoredTask:
     held_at: str = ""
     undone: bool = False
     deadline: datetime | None = None
+    tags: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     @property
     def batch(self) -> str:
@@ -151,6 +155,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
         held_at=one_line(effect.open_wait.held_at) if effect.open_wait and state is TaskState.SUSPENDED else "",
         undone=bool(effect.undone_by),
         deadline=effect.deadline_at,
+        tags=read_tags(effect.document.get(TAGS)),
     )
 
 

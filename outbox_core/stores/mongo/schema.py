@@ -18,6 +18,7 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.common.system import SystemClock
+from outbox_core.common.tags import TAGS
 from outbox_core.engine.keys.named_codec import LACKS_KEYS, NAMED_POSITION
 from outbox_core.engine.limits.charges import LIMIT_KEYS
 from outbox_core.engine.limits.limiters import LIMITER_TTL
@@ -704,6 +705,20 @@ _KEYS = (
     ),
 )
 
+_TAGS = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # The calls with a tag, in the order of the index `tasks`. Calls without tags are not in it.
+            _index(
+                "by_tag",
+                *(TAGS, "state", "updated_at", "_id", "bot_id", "kind"),
+                partialFilterExpression={TAGS: {"$exists": True}},
+            ),
+        ),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -747,6 +762,8 @@ STEPS = (
     SchemaStep(number=29, name="deadlines", collections=_DEADLINES, needed=False),
     # Until this is applied, the calls of other keys wait until a full key's backlog is parked, and lines are slower.
     SchemaStep(number=30, name="keys", collections=_KEYS, needed=False),
+    # Only operators list tasks by tag.
+    SchemaStep(number=31, name="tags", collections=_TAGS, needed=False),
 )
 
 

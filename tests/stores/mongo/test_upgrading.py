@@ -76,6 +76,7 @@ def test_workers_wait_for_every_unique_index():
         "history",
         "deadlines",
         "keys",
+        "tags",
     }
 
 

@@ -1,0 +1,88 @@
+"""Validate a call's tags, and convert them to the entries by which it is found.
+
+A call has the entry `user=42` for each tag, and also `^user=42` if it was given that tag rather than inheriting it.
+The entries travel as JSON text in the call's trace context, in which release 0.6.0 accepts only strings. When the call
+is stored, they are copied to an indexed field.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Container, Iterable, Mapping
+
+from outbox_core.common.ids import as_id
+from outbox_core.errors import InvalidInputError
+
+TAGS = "tags"
+"""The option of a call, and the field of its document that lists its entries."""
+
+TRACED_TAGS = "outbox_tags"
+"""The entry of a call's trace context that holds its entries."""
+
+MAX_TAGS = 8
+MAX_VALUE_LENGTH = 128
+
+_GIVEN = "^"
+_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_SURROGATE = re.compile("[\ud800-\udfff]")
+
+
+def require_tags(tags: object) -> dict[str, str]:
+    """Return the tags with their values as strings. Raises InvalidInputError."""
+    if not isinstance(tags, Mapping):
+        raise InvalidInputError(f"tags must be a dict such as {{'user': 42}}, not {type(tags).__name__}")
+    if len(tags) > MAX_TAGS:
+        raise InvalidInputError(f"a call has at most {MAX_TAGS} tags; got {len(tags)}")
+    return {_require_key(key): _require_value(key, value) for key, value in tags.items()}
+
+
+def _require_key(key: object) -> str:
+    if not isinstance(key, str) or not _KEY.fullmatch(key):
+        raise InvalidInputError(f"a tag's key must have 1 to 64 characters of A-Za-z0-9._-; got {key!r:.80}")
+    return str.__str__(key)  # The value of an enum's member, rather than its name.
+
+
+def _require_value(key: str, value: object) -> str:
+    text = as_id(value)
+    if not isinstance(text, str) or not 0 < len(text) <= MAX_VALUE_LENGTH or _SURROGATE.search(text):
+        allowed = f"a string of 1 to {MAX_VALUE_LENGTH} characters, an integer or a UUID"
+        raise InvalidInputError(f"the value of the tag {key} must be {allowed}")
+    return str.__str__(text)
+
+
+def tag_entries(tags: Mapping[str, str], *, top: bool = False) -> list[str]:
+    """Return the entries of the calls that have these valid tags or, with `top`, that were given them."""
+    mark = _GIVEN if top else ""
+    return [f"{mark}{key}={value}" for key, value in tags.items()]
+
+
+def read_tags(entries: object) -> dict[str, str]:
+    """Return the tags in a list of entries, which may be malformed."""
+    pairs = (entry.partition("=") for entry in _strings(entries) if not entry.startswith(_GIVEN))
+    return {key: value for key, _, value in pairs}
+
+
+def tags_trace(tags: Mapping[str, str], given: Container[str] = ()) -> dict[str, str]:
+    """Return what a call with these tags adds to its trace context. It was given those whose keys are in `given`."""
+    if not tags:
+        return {}
+    given_tags = {key: value for key, value in tags.items() if key in given}
+    entries = [*tag_entries(tags), *tag_entries(given_tags, top=True)]
+    return {TRACED_TAGS: json.dumps(entries, separators=(",", ":"))}
+
+
+def traced_entries(trace: Mapping[str, str]) -> list[str]:
+    """Return the entries in a trace context. Malformed ones are ignored, so that they cannot block a write."""
+    if TRACED_TAGS not in trace:
+        return []
+    try:
+        entries = json.loads(trace[TRACED_TAGS])
+    except (TypeError, ValueError, RecursionError):
+        return []
+    return _strings(entries)[: 2 * MAX_TAGS]
+
+
+def _strings(entries: object) -> list[str]:
+    listed: Iterable[object] = entries if isinstance(entries, list) else ()
+    return [entry for entry in listed if isinstance(entry, str) and not _SURROGATE.search(entry)]
