@@ -17,7 +17,7 @@ from celery import Celery, Task, _state
 from celery.app import base
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
-from celery.canvas import Signature, _chain, _chord, group
+from celery.canvas import Signature, _chain, _chord, chunks, group, xmap, xstarmap
 from celery.local import PromiseProxy, Proxy
 from celery.result import AsyncResult, ResultBase
 from celery.utils.functional import _regen
@@ -174,6 +174,13 @@ def wrap_canvas(wrap: Callable[[Any], Any], wrap_chain: Callable[[Any], Any]) ->
     _chain.run = wrap(wrap_chain(_chain.run))
     group.apply_async = wrap(group.apply_async)
     _chord.apply_async = wrap(_chord.apply_async)
+
+
+def wrap_canvas_options(wrap: Callable[[Any], Any]) -> None:
+    """Wrap the methods that give options to a canvas."""
+    for kind in (_chain, group, _chord, chunks, xmap, xstarmap):
+        kind.__init__ = wrap(kind.__init__)
+        kind.set = wrap(kind.set)
 
 
 @cache

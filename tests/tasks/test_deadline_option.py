@@ -4,7 +4,7 @@ import json
 from datetime import timedelta
 
 import pytest
-from celery import chain, chord, group
+from celery import Task, chain, chord, chunks, group, xmap, xstarmap
 from celery.exceptions import TaskRevokedError
 
 from outbox_core import Batch, InvalidInputError, OutboxWarning, install
@@ -199,8 +199,9 @@ def test_an_eager_call_only_checks_its_deadline(app, echo):
 def test_a_step_refuses_a_deadline_that_cannot_apply(app, timed_trips, echo):
     trips = timed_trips
     canvases = (group(echo.s(), echo.s()), echo.s() | echo.s())
-    signatures = [echo.s().set(deadline=0), *(canvas.set(deadline="1h") for canvas in canvases)]
-    for number, signature in enumerate(signatures):
+    for canvas in canvases:
+        canvas.options["deadline"] = "1h"
+    for number, signature in enumerate([echo.s().set(deadline=0), *canvases]):
         trips.start(lambda step, signature=signature: step.call("call", signature), task_id=str(number))
     assert [(one["state"], "deadline: " in one["last_error"]) for one in effects(app).find({})] == [
         ("failed", True)
@@ -209,7 +210,8 @@ def test_a_step_refuses_a_deadline_that_cannot_apply(app, timed_trips, echo):
 
 def test_canvases_merged_calls_and_batches_refuse_a_deadline(app, timed, echo):  # noqa: ARG001 - as above
     batched = app.task(name="batched", batch=Batch(size=10))(lambda calls: None)  # noqa: ARG005 - it never runs
-    inner = chain(echo.s(), echo.s()).set(deadline="1h")
+    inner = chain(echo.s(), echo.s())
+    inner.options["deadline"] = "1h"
     merged = (echo.s().set(unique_key="key"), echo.s().set(debounce="1s"))
     for signature in (echo.s() | echo.s(), group(echo.s()), chord([echo.s()], echo.s()), batched.s(), *merged):
         with pytest.raises(InvalidInputError, match="deadline: "):
@@ -218,6 +220,44 @@ def test_canvases_merged_calls_and_batches_refuse_a_deadline(app, timed, echo): 
         with pytest.raises(InvalidInputError, match="a chain cannot have one"):
             signature.apply_async()
     assert not list(effects(app).find({}))
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda task: task.chunks([(1,), (2,)], 1).set(deadline="1h"),
+        lambda task: chunks(task.s(), [(1,)], 1, app=task.app, deadline="1h"),
+        lambda task: chord(group(task.s(1), task.s(2)).set(deadline="1h"), task.s()),
+        lambda task: chord(chain(task.s(1), task.s()).set(deadline="1h"), task.s()),
+        lambda task: group(task.s(1), task.s(2), deadline="1h") | task.s(),
+        lambda task: group(group(task.s(1), task.s(2)).clone(deadline="1h")),
+        lambda task: task.s(1) | chain(task.s(), task.s(), deadline="1h"),
+        lambda task: group(one for one in (task.s(1), group(task.s(2), task.s(3)).set(deadline="1h"))),
+        lambda task: xmap(task.s().set(deadline="1h"), [1], app=task.app),
+        lambda task: xstarmap(task.s().set(deadline="1h"), [(1,)], app=task.app),
+        lambda task: chunks(task.s().set(deadline="1h"), [(1,)], 1, app=task.app),
+    ],
+)
+def test_a_deadline_that_celery_would_drop_is_refused(app, timed, echo, build):  # noqa: ARG001 - as above
+    with pytest.raises(InvalidInputError, match=r"deadline: .* cannot have one"):
+        build(echo).delay()
+    assert not list(effects(app).find({}))
+
+
+def test_a_map_is_one_call_and_has_a_deadline(app, timed, echo):  # noqa: ARG001 - as above
+    results = [one.set(deadline="1h", countdown=600).delay() for one in (echo.map([1]), echo.starmap([(1,)]))]
+    pass_deadlines(app)
+    assert sweep(app) == 2
+    assert [state(app, result) for result in results] == ["cancelled"] * 2
+
+
+def test_a_canvas_keeps_a_stamp_named_deadline_and_an_ordinary_one_keeps_the_option(app, timed, echo):  # noqa: ARG001 - as above
+    ordinary = app.task(name="ordinary", base=Task)(lambda: None)
+    assert group(ordinary.s(), ordinary.s()).set(deadline="friday").options == {"deadline": "friday"}
+    stamped = chord([echo.s(1), echo.s(2) | echo.s()], echo.s() | echo.s())
+    stamped.stamp(deadline="friday")
+    stamped.delay()
+    assert [DEADLINE_AT in one for one in effects(app).find({"bot_id": echo.name})] == [False] * 2
 
 
 def test_a_header_a_stamp_and_the_option_of_an_ordinary_call_are_left_alone(app, timed, echo):  # noqa: ARG001 - as above

@@ -20,12 +20,12 @@ from outbox_core.common.user_code import positional_parameters
 from outbox_core.engine.model.effect import PUBLISH
 from outbox_core.engine.run.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.canvas.batches import in_batches
-from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadline, refuse_canvas_deadlines
+from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadline, refuse_canvas_deadlines, refusing_deadline
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
 from outbox_core.tasks.canvas.signatures import first_durable, task_of
 from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fit
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
-from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas
+from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas, wrap_canvas_options
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.postponed import limited_waits
@@ -142,6 +142,7 @@ def collected(app: Any, queue: str, session: object = None, *, follows: bool = F
 def extend_canvas() -> None:
     """Make Celery's chains, groups and chords collect their calls if they contain a durable task."""
     wrap_canvas(_collecting, _on_a_copy)
+    wrap_canvas_options(refusing_deadline)
 
 
 def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:

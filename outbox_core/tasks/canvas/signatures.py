@@ -30,9 +30,9 @@ WITHIN_KEYS = "outbox_within_keys"
 """The option of an undo that lists the ordering keys which are held for it, so that it does not wait for them."""
 
 FOLLOW_ON_OPTIONS = ("link", "link_error", "chain")
+MAPS = ("celery.map", "celery.starmap", "celery.chunks")
 
 _CONTAINERS = {"chain": ("tasks",), "group": ("tasks",), "chord": ("header", "body")}
-_MAPS = ("celery.map", "celery.starmap", "celery.chunks")
 
 
 class ChordMark(NamedTuple):
@@ -71,7 +71,7 @@ def _as_list(signatures: Any) -> Any:
 
 def task_of(app: Any, signature: Mapping[str, Any]) -> Any:
     """Return the task that a signature calls, directly or for each item of a map. None if it is unknown here."""
-    if signature["task"] in _MAPS:
+    if signature["task"] in MAPS:
         signature = signature["kwargs"]["task"]
     return app.tasks.get(signature["task"])
 
