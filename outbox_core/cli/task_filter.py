@@ -13,6 +13,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.operations.relay import backlog_text
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.names import unknown_terms
+from outbox_core.operations.tasks.searching import parse_tags
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.tasks.scan import KINDS
 from outbox_core.tasks.states import TaskState
@@ -23,9 +24,22 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.outbox import Outbox
 
+
+def _none_unless_given(_ctx: click.Context, _option: click.Parameter, value: object) -> object:
+    return value or None
+
+
 tenant_option = click.option("--tenant", metavar="TENANT", help="Only this tenant's tasks.")
 common_filter_options = stacked(
     click.option("--name", metavar="NAME", help="The task's name."),
+    click.option(
+        "--tag",
+        metavar="KEY=VALUE",
+        multiple=True,
+        callback=_none_unless_given,
+        help="A tag of the call, such as user=42. Repeat it to require several.",
+    ),
+    click.option("--top", is_flag=True, callback=_none_unless_given, help="Leave out calls that inherited the tags."),
     click.option("--queue", metavar="QUEUE", help="The queue's name."),
     click.option("--since", metavar="TIME", help="Called, run or changed since: ISO 8601, or an age such as 2h."),
     click.option("--error", metavar="CLASS", help="The exception of a failed or retrying task, such as KeyError."),
@@ -69,6 +83,8 @@ class TaskFilter:
     subscription: str | None = None
     event: str | None = None
     step: str | None = None
+    tag: tuple[str, ...] | None = None
+    top: bool | None = None
 
     @property
     def given(self) -> bool:
@@ -82,15 +98,18 @@ class TaskFilter:
 
     def query(self, outbox: Outbox, *task_ids: str) -> TaskQuery:
         """Return the matching tasks."""
-        since = parse_time("--since", self.since, outbox.store.maintenance.now())
-        return outbox.find_tasks(*task_ids, **{**asdict(self), "since": since})
+        terms = asdict(self)
+        terms["since"] = parse_time("--since", self.since, outbox.store.maintenance.now())
+        terms["tags"] = parse_tags(terms.pop("tag") or ())
+        terms["top"] = bool(self.top)
+        return outbox.find_tasks(*task_ids, **terms)
 
     def report_left_out(self, outbox: Outbox, *, with_ended: bool = False) -> bool:
         """Say so if other kinds of work would match too, and return whether they would.
 
         Ended work counts only `with_ended` or by its state, because finding it means reading the history.
         """
-        if self.kind or self.subscription or self.event or self.step:
+        if self.kind or self.subscription or self.event or self.step or self.tag:
             return False
         selects_states = (self.state, self.error, self.error_at) != (None, None, None)
         state = self.state if selects_states or with_ended else ",".join((*UNFINISHED_STATES, TaskState.FAILED))

@@ -103,12 +103,16 @@ class TaskScan:
     """Effect ids from `Search.candidates`. Only these are read."""
     subscribed: frozenset[str] = frozenset()
     """The names whose launches are matches."""
+    tags: tuple[str, ...] = ()
+    """The entries that a task must all have, from `tag_entries`. The first one is looked up in the index."""
+    index_pending: bool = False
+    """Whether the index that suits it best is not built yet, so that it reads among all tasks."""
 
     def parts(self) -> list[TaskScan]:
         """Return a scan of its tasks and one of its other work, because each has indexes of its own."""
         tasks = tuple(kind for kind in self.kinds if kind == TASK)
         others = tuple(kind for kind in self.kinds if kind != TASK)
-        if self.step is not None or (others == (MATCH,) and not self._may_find_matches()):
+        if self.step is not None or self.tags or (others == (MATCH,) and not self._may_find_matches()):
             others = ()
         return [replace(self, kinds=kinds) for kinds in (tasks, others) if kinds]
 

@@ -7,11 +7,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, Id, as_id, is_event_id, split_key, task_bot_id
+from outbox_core.common.tags import require_tags, tag_entries
 from outbox_core.errors import EffectNotFoundError, EventNotFoundError, InvalidInputError
 from outbox_core.operations.api import OperatorMethods
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.model.workers import Worker
@@ -42,6 +43,8 @@ class TaskOperatorMethods(OperatorMethods):
         subscription: Id | None = None,
         event: Id | None = None,
         step: str | None = None,
+        tags: Mapping[str, Id] | None = None,
+        top: bool = False,
     ) -> TaskQuery:
         """Select tasks by id, or by the terms of a filter. Iterate over it, or call `page`, `errors` or `change`.
 
@@ -57,6 +60,9 @@ class TaskOperatorMethods(OperatorMethods):
         `step` selects the unfinished and failed tasks that wait, or have failed, in the step of that name. It also
         matches the repetitions of the step, while a label such as "poll #2" matches only one.
 
+        `tags`, such as `{"user": 42}`, selects the calls that have all of these tags. With `top`, it selects only those
+        that were given them, and not the calls that inherited them.
+
         `kind` is "task", "bot", "projection" or "all". With ids, a `subscription` or an `event`, the default is "all".
         An event that waits for a subscribed task is a "task". "bot" also selects it, and "bot-only" does not.
         """
@@ -69,7 +75,7 @@ class TaskOperatorMethods(OperatorMethods):
 
         lines = {"name": name, "error": error, "error_at": error_at, "step": step}
         lines |= {"subscription": as_id(subscription), "event": as_id(event)}
-        if task_ids and any(term is not None for term in (queue, since, until, search, *lines.values())):
+        if task_ids and any(term is not None for term in (queue, since, until, search, tags, *lines.values())):
             raise InvalidInputError("give either task ids or a filter, not both")
         default_kind = "all" if task_ids or subscription or event else "task"
         kinds = _stored_kinds(kind or default_kind)
@@ -95,6 +101,7 @@ class TaskOperatorMethods(OperatorMethods):
             error=error,
             error_at=error_at,
             step=step,
+            tags=_tag_entries(tags, top=top),
             kinds=kinds,
             subscription=as_id(subscription),
             among=None if event is None else tuple(dict.fromkeys(self._work_of(as_id(event), tenant_id))),
@@ -209,16 +216,37 @@ class TaskOperatorMethods(OperatorMethods):
         return view_workflow(self.store, self.runtime.limits, wanted, tenant_id) if is_event_id(wanted) else None
 
     def find_workflows(
-        self, *, state: str | None = None, tenant: Id | None = None, after: str = "", limit: int = 50
+        self,
+        *,
+        state: str | None = None,
+        tenant: Id | None = None,
+        name: str | None = None,
+        tags: Mapping[str, Id] | None = None,
+        after: str = "",
+        limit: int = 50,
     ) -> WorkflowPage:
         """Return a page of the workflows that have a task in a state, or any unfinished or failed task.
 
         A workflow is a canvas, a task with steps, or a task and those that it called. The latest change comes first.
-        """
-        from outbox_core.operations.tasks.workflow.listing import OPEN_STATES, workflow_page
+        It is listed under the call that began it, and the calls that its tasks have made are not listed separately.
 
-        states = OPEN_STATES if state is None else _states(state, with_error=False)
-        return workflow_page(self.store, self.runtime, states, self._tenant_id(tenant), after=after, limit=limit)
+        `name` is the name of that first call. `tags` selects the workflows that have a task with these tags. With a
+        name or tags, the default is to include the workflows that have ended.
+        """
+        from outbox_core.operations.dead_letters import require_line
+        from outbox_core.operations.tasks.workflow.listing import OPEN_STATES, workflow_page
+        from outbox_core.tasks.scan import TaskScan
+
+        require_line("name", name)
+        has_filter = any(term is not None for term in (state, name, tags))
+        scan = TaskScan(
+            now=self.store.maintenance.estimated_now(),  # Each read replaces it.
+            states=_states(state, with_error=False) if has_filter else OPEN_STATES,
+            tenant_id=self._tenant_id(tenant),
+            tags=_tag_entries(tags, top=False),
+            workflows=True,
+        )
+        return workflow_page(self.store, self.runtime, scan, name and task_bot_id(name), after=after, limit=limit)
 
     def workers(self) -> Sequence[Worker]:
         """Return the workers that have reported in the last day, by name.
@@ -247,6 +275,18 @@ def _states(state: str | None, *, with_error: bool, with_step: bool = False) -> 
         condition = " to select by error" if with_error else ""
         raise InvalidInputError(f"state: {state!r:.40} must be one of {', '.join(allowed)}{condition}")
     return tuple(map(TaskState, dict.fromkeys(names)))
+
+
+def _tag_entries(tags: Mapping[str, Id] | None, *, top: bool) -> tuple[str, ...]:
+    """Return the stored entries that a filter names. Raises InvalidInputError."""
+    if tags is None:
+        if top:
+            raise InvalidInputError("top: it selects the calls that were given a tag, so it needs a tag")
+        return ()
+    entries = tag_entries(require_tags(tags), top=top)
+    if not entries:  # A change would otherwise apply to every task.
+        raise InvalidInputError("tags: give at least one tag, or None to select tasks with any tags")
+    return tuple(entries)
 
 
 def _stored_kinds(kind: str) -> tuple[str, ...]:

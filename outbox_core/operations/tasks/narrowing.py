@@ -1,4 +1,4 @@
-"""Read the few tasks of one tenant or name by their ids, instead of looking for them among all the others."""
+"""Find the few tasks of a tenant, name or tag without looking for them among all the others."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from outbox_core.tasks.scan import TaskPosition
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+    from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Search
@@ -18,6 +19,9 @@ if TYPE_CHECKING:
 
 _SIZES = (60, 1_000, 10_000)
 """Both ways to find the tasks are tried with these numbers of index keys, until one reaches its end."""
+
+_TAG_SAMPLE = 1_000
+"""The index keys that are read for each of several tags, to find the rarest."""
 
 _RECENT = timedelta(seconds=10)
 """A task that changes while the candidates are read can be missed, so a change still scans the latest ones."""
@@ -40,7 +44,7 @@ class Narrowed(NamedTuple):
 
 def narrow(search: Search, scan: TaskScan, most: int) -> Narrowed | None:
     """Return a scan's candidates, or None if they are not fewer than `most` and than the tasks that it would read."""
-    if not scan.states or scan.among is not None or not (scan.tenant_id or scan.is_by_name):
+    if not scan.states or scan.among is not None or scan.tags or not (scan.tenant_id or scan.is_by_name):
         return None
     after = None
     recent = scan.now - _RECENT
@@ -54,6 +58,16 @@ def narrow(search: Search, scan: TaskScan, most: int) -> Narrowed | None:
         if candidates is not None:
             return Narrowed(scan, candidates, after)
     return None
+
+
+def with_rarest_tag_first(search: Search, scan: TaskScan) -> TaskScan:
+    """Return the scan with its tags in the order in which they are cheapest to look up."""
+
+    def frequency(entry: str) -> tuple[int, datetime]:
+        size, oldest = search.stretch(replace(scan, tags=(entry,)), _TAG_SAMPLE)
+        return size, oldest or scan.now
+
+    return replace(scan, tags=tuple(sorted(scan.tags, key=frequency))) if len(scan.tags) > 1 else scan
 
 
 def first_tasks(search: Search, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:

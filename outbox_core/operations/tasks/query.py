@@ -40,9 +40,11 @@ from outbox_core.operations.tasks.data import DataChanger, require_queue
 from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import TaskPage, stored_task
+from outbox_core.operations.tasks.narrowing import with_rarest_tag_first
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.operations.tasks.reading import MILLISECOND, SEARCHED_ROWS, TaskReader
 from outbox_core.operations.tasks.selecting import (
+    changed_meanwhile,
     has_selection,
     scan_for,
     selected_among,
@@ -163,7 +165,8 @@ class TaskQuery:
         now = self._store.maintenance.now()
         has_claimed = TaskState.RUNNING in self._scan.states or TaskState.WAITING in self._scan.states
         started = self._store.search.started(now) if has_claimed else None
-        return replace(self._scan, now=now, started=started, subscribed=self._subscribed())
+        scan = replace(self._scan, now=now, started=started, subscribed=self._subscribed())
+        return with_rarest_tag_first(self._store.search, scan)
 
     def change(  # noqa: PLR0911, PLR0913 - one return for each kind of action; as DeadLetters.replay
         self,
@@ -265,6 +268,7 @@ class TaskQuery:
         pages = self._reader.pages(scan, size)
         if wanted is TaskAction.RUN:
             pages = chain(pages, scheduled_since(self._reader, asked, until, size))
+        pages = chain(pages, changed_meanwhile(self._reader, wanted, scan, size))
         return unstored + _apply(changer, pages, limiter, report, progress)
 
     def _postgres(self, *, optional: bool) -> PostgresAccess:

@@ -104,7 +104,8 @@ class TaskReader:
             if narrowed.after is None:
                 return
             scan = replace(scan, after=narrowed.after)
-        size = FIRST_STRETCH
+        # Nearly all tasks in the index of a tag match, so little more than a page of it is examined at first.
+        size = limit + limit // 2 if scan.tags else FIRST_STRETCH
         while scan.states:
             read = call(self._by_id, scan) if self.ids else call(self._read, scan, size, limit)
             yield read

@@ -1,9 +1,12 @@
-"""Search the arguments of calls as they are displayed, so that a hidden value cannot be found."""
+"""Read what an operator searches for: tags, and the arguments of calls.
+
+Arguments are searched as they are displayed, so that a hidden value cannot be found.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 from uuid import UUID
 
@@ -41,6 +44,18 @@ _COMPOUND = re.compile(
     rf"(?<!\d)(?:{_UUID.pattern}|{_DATE}|{_TIME}|{_SCIENTIFIC}|{_DECIMAL})(?!\d)|(?<=\d){_ZERO_FRACTION}", re.IGNORECASE
 )
 """A value whose groups of digits are not numbers of their own."""
+
+
+def parse_tags(texts: Iterable[str]) -> dict[str, str] | None:
+    """Return the `tags` of a filter from texts such as "user=42", or None for no texts. Raises InvalidInputError."""
+    tags: dict[str, str] = {}
+    for text in texts:
+        key, equals, value = text.partition("=")
+        if not equals:
+            raise InvalidInputError(f"tag: {text!r:.80} must be KEY=VALUE, such as user=42")
+        if tags.setdefault(key, value) != value:
+            raise InvalidInputError(f"tag: {key!r:.80} is given with two values, but a call has only one")
+    return tags or None
 
 
 class ArgumentSearch:

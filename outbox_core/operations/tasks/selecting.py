@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import split_key
 from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.changes import (
     UNFINISHED_STATES,
@@ -85,6 +86,20 @@ def unfinished_pages(
         new = [row for row in rows if row.effect_id not in seen]
         seen.update(row.effect_id for row in new)
         yield new
+
+
+def changed_meanwhile(
+    reader: TaskReader, action: TaskAction, scan: TaskScan, size: int
+) -> Iterator[Sequence[StoredEffect]]:
+    """For a cancellation, yield the tasks that have changed since its scan began and can still be cancelled.
+
+    The scan misses a task that moves to another state during its last read, or while its last page is cancelled.
+    """
+    if reader.ids or action is not TaskAction.CANCEL:
+        return
+    for rows in reader.pages(replace(scan, since=max(scan.since or scan.now, scan.now)), size):
+        if unclaimed := [row for row in rows if row.state != State.CLAIMED]:
+            yield unclaimed
 
 
 def selected_among(reader: TaskReader, scan: TaskScan, effect_ids: Sequence[str]) -> set[str]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.ids import task_key
+from outbox_core.common.tags import traced_entries
 from outbox_core.engine.model.chunks import joined, listed_chunks
 from outbox_core.engine.model.effect import STORE_CALLS, TASK
 from outbox_core.engine.model.states import State
@@ -97,6 +98,8 @@ def _may_match(scan: TaskScan, member: NewTask) -> bool:
     if scan.among is not None and task_key(member.tenant_id, member.task_id) not in scan.among:
         return False
     if scan.delayed and not member.due:
+        return False
+    if not set(scan.tags).issubset(traced_entries(member.trace)):
         return False
     sub_id = member.origin.sub_id if member.origin else None
     return scan.name in {None, member.bot_id} and scan.subscription in {None, sub_id}

@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
+from outbox_core.common.tags import TAGS
 from outbox_core.engine.model.call_messages import ENCODED
 from outbox_core.engine.model.effect import ACCUMULATE, LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
@@ -45,7 +46,10 @@ def scan_range(scan: TaskScan) -> dict[str, Any]:
     """Return the part of the filter that bounds the index."""
     if TASK not in scan.kinds:  # Finding only the rarer kind could take the whole index.
         return {**_range(scan), "kind": {"$in": [LAUNCH, PROJECTION]}}
-    return _in_workflows(_range(scan)) if scan.workflows else _range(scan)
+    index = scan_index(scan)
+    if index == "by_tag":
+        return {**_range(scan), TAGS: scan.tags[0]}
+    return _in_workflows(_range(scan)) if index == "tasks_in_workflows" else _range(scan)
 
 
 def _in_workflows(query: dict[str, Any]) -> dict[str, Any]:
@@ -80,6 +84,8 @@ def scan_index(scan: TaskScan, *, by_error: bool = False) -> str:
         return "_id_"
     if by_error or (scan.is_by_error and scan.error):
         return f"{name}_by_error"
+    if scan.tags and not scan.index_pending:
+        return "by_tag"
     return "tasks_in_workflows" if scan.workflows else name
 
 
@@ -100,9 +106,14 @@ def candidate_ranges(scan: TaskScan) -> Iterator[tuple[str, dict[str, Any]]]:
 def error_filter(scan: TaskScan) -> dict[str, Any]:
     """Return the keys of the error index that a scan of failed and retrying tasks reads."""
     query = {**_range(scan), "error_class": {"$gt": ""}, **_terms(scan)}
-    if excluded := [*_other_launches(scan), *_in_other_steps(scan)]:
+    if excluded := [*_other_launches(scan), *_in_other_steps(scan), *_without_other_tags(scan)]:
         query["$nor"] = excluded
     return query
+
+
+def _without_other_tags(scan: TaskScan) -> list[dict[str, Any]]:
+    """Return the tasks to leave out for the tags after the first. With `$all`, the server could look up any of them."""
+    return [{TAGS: {"$ne": entry}} for entry in scan.tags[1:]]
 
 
 def _other_launches(scan: TaskScan) -> list[dict[str, Any]]:
@@ -144,6 +155,7 @@ def _terms(scan: TaskScan) -> dict[str, Any]:
     place = {"$not": {"$gt": ""}} if scan.error_at == UNKNOWN_PLACE else scan.error_at
     given = {"bot_id": name, "error_class": scan.error, "error_at": place}
     given["origin.sub_id" if TASK in scan.kinds else "sub_id"] = scan.subscription
+    given[TAGS] = scan.tags[0] if scan.tags else None
     return terms | {field: value for field, value in given.items() if value is not None}
 
 
@@ -166,7 +178,7 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
     if scan.called_before is not None:
         not_matched_before = {"matched_at": {"$not": {"$lt": scan.called_before}}}
         excluded.append({"created_at": {"$gte": scan.called_before}, **not_matched_before})
-    excluded += _in_other_steps(scan)
+    excluded += [*_in_other_steps(scan), *_without_other_tags(scan)]
     if scan.with_steps:
         excluded.append({"steps": {"$exists": False}, "done_after": {"$exists": False}, "has_undo": None})
     if scan.delayed and scan.or_open_waits:
@@ -175,7 +187,7 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
         query["not_before"] = {"$gt": scan.now}
     if excluded:
         query["$nor"] = excluded
-    return _in_workflows(query) if scan.workflows else query
+    return _in_workflows(query) if scan_index(scan) == "tasks_in_workflows" else query
 
 
 def _in_other_steps(scan: TaskScan) -> list[dict[str, Any]]:
@@ -208,6 +220,8 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
         yield {"revoked": True}
     if not scan.with_erased:
         yield {"erased": True}
+    if scan.workflows and scan_index(scan) != "tasks_in_workflows":
+        yield {field: {"$exists": False} for field in _WORKFLOW_FIELDS}
     if TASK not in scan.kinds:
         yield {"state": State.DONE.value, "outcome": ENQUEUED}  # Its task is listed instead.
         yield {"bot_id": {"$in": sorted(scan.subscribed)}, "outcome": DELIVERED}  # It was matched a second time.

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.common.ids import TASKS, is_id, join_key, task_key
 from outbox_core.common.payload import stored_text
@@ -26,13 +27,14 @@ from outbox_core.stores.mongo.claimed import read_claimed
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import ids_of, raw, readable
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import STATE_INDEX
 from outbox_core.stores.mongo.launches import read_recent_launches
 from outbox_core.stores.mongo.matches import MongoMatches
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, Stretch, TaskPosition
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from pymongo.database import Database
 
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.scan import TaskScan
 
 _MAX_ERROR_GROUPS = 2_000
+_T = TypeVar("_T")
 
 
 class MongoSearch:
@@ -68,19 +71,18 @@ class MongoSearch:
         return read_recent_launches(self._database, sub_id, tenant_id, limit)
 
     def stretch(self, scan: TaskScan, size: int) -> Stretch:
-        found = [self._stretch(part, size) for part in scan.parts()]
+        found = [_with_best_index(part, partial(self._stretch, size=size)) for part in scan.parts()]
         if ends := [one.last for one in found if one.last]:
             return Stretch(size, min(ends) if scan.oldest_first else max(ends))
         return Stretch(sum(one.size for one in found), None)
 
     def _stretch(self, scan: TaskScan, size: int) -> Stretch:
-        effects = self._database[EFFECTS]
-        query = scan_range(scan)
-        with translated():
-            keys = effects.find(query, {"_id": 0, "updated_at": 1}, sort=scan_order(scan), hint=scan_index(scan))
-            for last in keys.skip(size - 1).limit(1):
-                return Stretch(size, last["updated_at"])
-            return Stretch(effects.count_documents(query, hint=scan_index(scan)), None)
+        keys: list[dict[str, Any]] = [{"$match": scan_range(scan)}, {"$sort": dict(scan_order(scan))}, {"$limit": size}]
+        last = {"$max" if scan.oldest_first else "$min": "$updated_at"}
+        group = {"$group": {"_id": None, "size": {"$sum": 1}, "last": last}}
+        for found in self._database[EFFECTS].aggregate([*keys, group], hint=scan_index(scan)):
+            return Stretch(found["size"], found["last"] if found["size"] == size else None)
+        return Stretch(0, None)
 
     def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
         effects = self._database[EFFECTS]
@@ -103,19 +105,20 @@ class MongoSearch:
         return sorted(positions, reverse=not scan.oldest_first)
 
     def tasks(self, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
-        effects = raw(self._database[EFFECTS])
-        rows: list[Mapping[str, Any]] = []
-        with translated():
-            for part in reversed(scan.parts()):  # Launches first, so that a call that is made meanwhile is found.
-                found = effects.find(scan_filter(part), sort=scan_order(part), hint=scan_index(part))
-                rows += map(readable, found.limit(limit).batch_size(limit))
+        def read(part: TaskScan) -> list[Mapping[str, Any]]:
+            found = raw(self._database[EFFECTS]).find(scan_filter(part), sort=scan_order(part), hint=scan_index(part))
+            return list(map(readable, found.limit(limit).batch_size(limit)))
+
+        # Launches first, so that a call that is made meanwhile is found.
+        rows = [row for part in reversed(scan.parts()) for row in _with_best_index(part, read)]
         rows.sort(key=lambda row: (row["updated_at"], str(row["_id"])), reverse=not scan.oldest_first)
         return [self._parameters.in_effect(StoredEffect(row)).with_subscribed(scan.subscribed) for row in rows[:limit]]
 
     def count_tasks(self, scan: TaskScan) -> int:
-        count = self._database[EFFECTS].count_documents
-        with translated():
-            return sum(count(scan_filter(part), hint=scan_index(part)) for part in scan.parts())
+        def count(part: TaskScan) -> int:
+            return self._database[EFFECTS].count_documents(scan_filter(part), hint=scan_index(part))
+
+        return sum(_with_best_index(part, count) for part in scan.parts())
 
     def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[StoredEffect]:
         query = {**scan_filter(replace(scan, kinds=(TASK,))), "event_id": task_id}
@@ -197,6 +200,14 @@ class MongoSearch:
                 break
             after = max(page)
         return owners[:limit]
+
+
+def _with_best_index(part: TaskScan, read: Callable[[TaskScan], _T]) -> _T:
+    """Read a part of a scan. If its index is still being built, read it among all tasks, which is only slower."""
+    with UnlessIndexIsPending(), translated():
+        return read(part)
+    with translated():
+        return read(replace(part, index_pending=True))
 
 
 def _error_count(group: Mapping[str, Any]) -> ErrorCount:

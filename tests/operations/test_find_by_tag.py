@@ -1,0 +1,160 @@
+"""Selecting tasks by their tags, on both stores."""
+
+from datetime import timedelta
+
+import pytest
+
+from outbox_core import InvalidInputError
+from outbox_core.common.tags import tag_entries
+from outbox_core.operations.tasks.searching import parse_tags
+from tests.operations.test_find_tasks import DAY, OPERATOR, ids, outbox, outbox_on, row  # noqa: F401
+from tests.stores.mongo.test_query_plans import profiled
+
+DONE = {"state": "done", "outcome": "delivered"}
+FAILED = {"state": "failed", "error_class": "OSError", "error_at": "a.py:1"}
+USER = {"user": 42}
+
+
+def inherited(**tags):
+    return {"tags": tag_entries(tags)}
+
+
+def given(**tags):
+    return {"tags": [*tag_entries(tags), *tag_entries(tags, top=True)]}
+
+
+def sample_calls(now):
+    return [
+        row(now, "top", **given(user="42", plan="pro")),
+        row(now, "child", **inherited(user="42", plan="pro"), **FAILED),
+        row(now, "free", name="shop.bill", **given(user="42", plan="free"), **DONE),
+        row(now, "acme", tenant="acme", **given(user="42")),
+        row(now, "other", **given(user="420", plan="pro"), **FAILED),
+        row(now, "untagged", **FAILED),
+    ]
+
+
+@pytest.fixture
+def calls(harness):
+    for call in sample_calls(harness.now()):
+        harness.put_raw("trigger_effects", call)
+
+
+SELECTIONS = [
+    ({"tags": USER}, ["acme", "child", "free", "top"]),
+    ({"tags": USER, "top": True}, ["acme", "free", "top"]),
+    ({"tags": {"plan": "pro", "user": "42"}}, ["child", "top"]),
+    ({"tags": {"plan": "pro", "user": "42"}, "top": True}, ["top"]),
+    ({"tags": USER, "state": "failed"}, ["child"]),
+    ({"tags": USER, "error": "OSError"}, ["child"]),
+    ({"tags": USER, "tenant": "acme"}, ["acme"]),
+    ({"tags": USER, "name": "shop.bill", "kind": "all"}, ["free"]),
+    ({"tags": USER, "search": "other"}, []),
+    ({"tags": USER, "kind": "bot"}, []),
+    ({"tags": {"user": 4}}, []),
+]
+
+
+@pytest.mark.usefixtures("calls")
+def test_tags_combine_with_the_other_terms(outbox):  # noqa: F811
+    for terms, expected in SELECTIONS:
+        assert ids(outbox.find_tasks(**terms)) == expected, terms
+    for tags, failed in [(USER, 1), ({"plan": "pro"}, 2), ({"plan": "pro", "user": 420}, 1)]:
+        assert [group.failed for group in outbox.find_tasks(tags=tags).errors().groups] == [failed]
+
+
+def test_tags_select_the_same_before_their_index_is_built(mongo_harness):
+    find = outbox_on(mongo_harness).find_tasks
+    mongo_harness.database["trigger_effects"].insert_many(sample_calls(mongo_harness.now()))
+    mongo_harness.database["trigger_effects"].drop_index("by_tag")
+    try:
+        for terms, expected in SELECTIONS:
+            assert ids(find(**terms)) == expected, terms
+        assert find(tags=USER).change("cancel", **OPERATOR, dry_run=True).settled == 2
+    finally:
+        mongo_harness.store.maintenance.ensure_schema()
+
+
+@pytest.mark.usefixtures("calls")
+def test_a_change_by_tag_spares_other_users_and_tenants(outbox):  # noqa: F811
+    assert outbox.find_tasks(tags=USER, tenant="default").change("cancel", **OPERATOR).settled == 1
+    assert ids(outbox.find_tasks(state="cancelled")) == ["top"]
+    assert outbox.find_tasks(tags=USER).change("retry", **OPERATOR).settled == 1
+    assert ids(outbox.find_tasks(state="failed")) == ["other", "untagged"]
+
+
+@pytest.mark.parametrize("count", [3, 250])
+def test_a_cancellation_by_tag_finds_the_calls_whose_state_changes_meanwhile(mongo_harness, count):
+    find = outbox_on(mongo_harness).find_tasks
+    now = mongo_harness.now()
+    effects = mongo_harness.database["trigger_effects"]
+    running = {"state": "claimed", "claim_id": "c", "claimed_by": "w", "claimed_at": now, "not_before": now + DAY}
+    waiting = [row(now, f"w{number:03}", **given(user="42")) for number in range(count)]
+    effects.insert_many([row(now - DAY, "running", **given(user="42"), **running), *waiting])
+
+    def change_states(_report):
+        changed = {"updated_at": mongo_harness.now()}
+        suspended = {"state": "pending", "waits_for": "wait_for:ok", **changed}
+        effects.update_one({"state": "claimed"}, {"$set": suspended})
+        effects.update_one({"event_id": "w249", "state": "pending"}, {"$set": {"state": "paused", **changed}})
+
+    report = find(tags=USER).change("cancel", **OPERATOR, progress=change_states)
+    assert (report.settled, report.taken) == (count + 1, 0)
+    assert len(ids(find(state="cancelled"))) == count + 1
+
+
+@pytest.mark.parametrize(
+    "terms", [{"top": True}, {"tags": {}}, {"tags": "user=42"}, {"tags": {"user": None}}, {"tags": {"^user": "42"}}]
+)
+def test_an_invalid_filter_is_refused(outbox, terms):  # noqa: F811
+    with pytest.raises(InvalidInputError, match="tag"):
+        outbox.find_tasks(**terms)
+
+
+def test_ids_and_tags_are_not_combined(outbox):  # noqa: F811
+    with pytest.raises(InvalidInputError, match="not both"):
+        outbox.find_tasks("top", tags=USER)
+
+
+def test_tags_are_read_from_text():
+    assert parse_tags(["user=42", "query=a=b c", "user=42"]) == {"user": "42", "query": "a=b c"}
+    assert parse_tags([]) is None
+    for texts in (["user"], ["user=1", "user=2"]):
+        with pytest.raises(InvalidInputError, match="tag: 'user'"):
+            parse_tags(texts)
+
+
+def keys_read(harness, read):
+    commands = []
+    with profiled(harness.database, commands):
+        result = read()
+    return result, sum(command.get("keysExamined", 0) for command in commands)
+
+
+def test_a_page_for_one_tag_reads_under_200_keys(mongo_harness):
+    start = mongo_harness.now() - DAY
+
+    def call(number):
+        tags = (given if number % 41 == 0 else inherited)(plan="pro", user=str(number % 70))
+        state = {1: FAILED, 2: {"not_before": start + 9 * DAY}}.get(number % 50, DONE)
+        return row(start + timedelta(seconds=number), number, **state, **(tags if number % 3 else {}))
+
+    mongo_harness.database["trigger_effects"].insert_many(map(call, range(7_500)))
+    find = outbox_on(mongo_harness).find_tasks
+    common = {"tags": {"plan": "pro"}}
+    cases = [common, {"tags": USER}, {**common, "top": True}]
+    cases += [{**common, "state": state} for state in ("failed", "scheduled", "succeeded")]
+    for terms in cases:
+        first, keys = keys_read(mongo_harness, find(**terms).page)
+        _, later_keys = keys_read(mongo_harness, lambda: find(**terms).page(after=first.next_after))  # noqa: B023
+        assert len(first.tasks) == 50
+        assert max(keys, later_keys) < 200, terms
+    both, keys = keys_read(mongo_harness, find(tags={"plan": "pro", "user": 42}).page)
+    assert len(both.tasks) == 50
+    assert keys < 1_300  # The rarer tag is looked up, after a sample of each.
+
+
+def test_an_untagged_call_has_no_key_in_the_index_of_tags(mongo_harness):
+    effects = mongo_harness.database["trigger_effects"]
+    effects.insert_many([row(mongo_harness.now(), "untagged"), row(mongo_harness.now(), "tagged", **given(user="42"))])
+    assert [one["event_id"] for one in effects.find({}, hint="by_tag")] == ["tagged"]
