@@ -80,6 +80,8 @@ if TYPE_CHECKING:
     from outbox_core.outbox import Outbox as Outbox
     from outbox_core.sources.deliveries import Ignored as Ignored
     from outbox_core.sources.ingest import Ingested as Ingested
+    from outbox_core.tasks.output.model import OutputItem as OutputItem
+    from outbox_core.tasks.output.model import OutputPage as OutputPage
     from outbox_core.tasks.protocols import TaskResult as TaskResult
     from outbox_core.tasks.protocols import TaskSignature as TaskSignature
     from outbox_core.tasks.protocols import TypedTask as TypedTask
@@ -130,6 +132,7 @@ _EXPORTS = {
     "outbox": "Outbox",
     "sources.deliveries": "Ignored",
     "sources.ingest": "Ingested",
+    "tasks.output.model": "OutputItem OutputPage",
     "tasks.task": "DurableTask",
     "tasks.protocols": "TaskResult TaskSignature TypedTask",
     "tasks.typed": "AsyncDurableTask durable_task",

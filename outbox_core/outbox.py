@@ -20,6 +20,7 @@ from outbox_core.operations.pausing import PauseMethods
 from outbox_core.operations.schedules.api import ScheduleOperatorMethods
 from outbox_core.operations.tasks.api import TaskOperatorMethods
 from outbox_core.settings import Settings, load_settings
+from outbox_core.tasks.output.api import OutputMethods
 from outbox_core.tasks.periodic.api import ScheduleMethods
 from outbox_core.tasks.sql.api import OnceMethods
 from outbox_core.tasks.steps.signalling import SignalMethods
@@ -49,6 +50,7 @@ class Outbox(
     EventMethods,
     OnceMethods,
     SignalMethods,
+    OutputMethods,
     ScheduleMethods,
     EventOperatorMethods,
     TaskOperatorMethods,

@@ -49,6 +49,9 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
     from outbox_core.tasks.data import TaskData
+    from outbox_core.tasks.output.flushing import Flusher
+    from outbox_core.tasks.output.model import OutputStore
+    from outbox_core.tasks.output.polling import OutputPoller
     from outbox_core.tasks.parameters import KnownParameters
     from outbox_core.tasks.periodic.stored import TaskScheduleStore
     from outbox_core.tasks.scan import CountsBySubscription, ErrorCount, Stretch, TaskPosition, TaskScan
@@ -121,6 +124,18 @@ class Store(EngineStore, Protocol):
     @property
     def events(self) -> EventSearch:
         """Reads of the events of all tenants, and of their work."""
+
+    @property
+    def output(self) -> OutputStore:
+        """The output of all tenants' tasks."""
+
+    @property
+    def output_flusher(self) -> Flusher:
+        """Stores the output that this process writes."""
+
+    @property
+    def output_poller(self) -> OutputPoller:
+        """Reads the output that this process waits for."""
 
     @property
     def event_feed(self) -> EventFeed:

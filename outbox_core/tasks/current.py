@@ -79,6 +79,7 @@ class CurrentAttempt(Protocol):
     """What the calls that a task makes need from its `Attempt`, where these members are described."""
 
     run: ClaimedTask
+    output: Any
     raised: Exception | None
     stored_result: str
     unwritten_states: dict[object, Callable[[], None]]

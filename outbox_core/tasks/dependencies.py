@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _OPTIONS = ("transactional", "concurrency", "ordering_key", "unique_key", "debounce")
-_ATTRIBUTES = frozenset({"step", "tenant", "lifespan", "is_cancelled", "hold_limit", "report_cost"})
+_ATTRIBUTES = frozenset({"step", "output", "tenant", "lifespan", "is_cancelled", "hold_limit", "report_cost"})
 _NAMES = frozenset({"RetryLater", "scheduled_for", "outbox"})
 
 

@@ -45,6 +45,7 @@ from outbox_core.tasks.internals import (
     thread_request,
 )
 from outbox_core.tasks.limited import hold_limit, report_cost
+from outbox_core.tasks.output.writing import TaskOutput
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.definition import check_definition
 from outbox_core.tasks.sending.limits import limit_option
@@ -205,6 +206,11 @@ class DurableTask(Task):
         if not isinstance(transaction, OutboxTransaction):
             raise _UnavailableError(f"task {self.name} has no transaction; declare it with transactional=True")
         return transaction
+
+    @_Default
+    def output(self) -> TaskOutput:
+        """The output of the running call, with the method `write`. See docs/reference/output.md."""
+        return TaskOutput(self)
 
     @_Default
     def tenant(self) -> str:

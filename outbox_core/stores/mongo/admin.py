@@ -56,7 +56,7 @@ _WORKER = {
     "insert remove": "drain_journal",
     "insert update": "trigger_cursors tenant_slots runs ticks lifecycle_consumer_cursors "
     "counters activity alarms workers",
-    "insert update remove": "rule_sets rule_versions pauses lifecycle_dead_letters limiters",
+    "insert update remove": "rule_sets rule_versions pauses lifecycle_dead_letters limiters task_output",
 }
 _ERASER = {"remove": " ".join(name for name in COLLECTIONS if name != "schema_versions"), "update": "board_events"}
 ROLES = {
@@ -71,7 +71,7 @@ _ATLAS_DOMAINS = (".mongodb.net", ".mongodbgov.net")
 
 SHARD_KEYS = {
     **dict.fromkeys(("board_events", "drain_journal", "trigger_subscriptions", "trigger_effects", "runs"), "tenant_id"),
-    "chunks": "tenant_id",
+    **dict.fromkeys(("chunks", "task_output"), "tenant_id"),
     **dict.fromkeys(("event_sequences", "trigger_cursors", "tenant_slots"), "_id"),  # Their id is the tenant's.
 }
 _OLDEST_SHARDED_SERVER = 8

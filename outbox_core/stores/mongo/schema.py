@@ -719,6 +719,15 @@ _TAGS = (
     ),
 )
 
+_OUTPUT = (
+    # The pages whose call is due to be checked. A page leaves it after that, unless it is a stream's first.
+    Collection(
+        name="task_output",
+        indexes=(_index("check", "check_at", partialFilterExpression={"check_at": {"$exists": True}}),),
+        optional=True,
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -764,6 +773,8 @@ STEPS = (
     SchemaStep(number=30, name="keys", collections=_KEYS, needed=False),
     # Only operators list tasks by tag.
     SchemaStep(number=31, name="tags", collections=_TAGS, needed=False),
+    # Until this is applied, the first page creates the collection, and the sweep reads all of it.
+    SchemaStep(number=32, name="output", collections=_OUTPUT, needed=False),
 )
 
 
@@ -873,7 +884,7 @@ def _add_validators(changes: SchemaChanges) -> list[str]:
 def ensure_shard_indexes(database: Database[dict[str, Any]]) -> None:
     """Index the tenant where no complete index starts with it. Not a step, because only a sharded cluster needs it."""
     changes = SchemaChanges(database)
-    for name in ("trigger_effects", "runs", "chunks"):
+    for name in ("trigger_effects", "runs", "chunks", "task_output"):
         _ensure(changes, Collection(name=name, indexes=(_index("shard_key", "tenant_id"),)))
 
 

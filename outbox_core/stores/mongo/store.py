@@ -24,6 +24,8 @@ from outbox_core.engine.store.workers import MongoWorkers
 from outbox_core.errors import InvariantError
 from outbox_core.stores.mongo.relay_session import TransactionsWithRelays
 from outbox_core.stores.mongo.sessions import CallersSessions
+from outbox_core.tasks.output.flushing import Flusher
+from outbox_core.tasks.output.polling import OutputPoller
 from outbox_core.tasks.parameters import KnownParameters
 
 if TYPE_CHECKING:
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.limited_calls import MongoLimitedCalls
     from outbox_core.stores.mongo.maintenance import MongoMaintenance
     from outbox_core.stores.mongo.metrics import MongoMetricsStore
+    from outbox_core.stores.mongo.output import MongoOutput
     from outbox_core.stores.mongo.pause_changes import MongoPauses
     from outbox_core.stores.mongo.results import MongoResults
     from outbox_core.stores.mongo.schedules import MongoSchedules
@@ -154,6 +157,20 @@ class MongoStore:
         from outbox_core.stores.mongo.results import MongoResults
 
         return MongoResults(self.database)
+
+    @cached_property
+    def output(self) -> MongoOutput:
+        from outbox_core.stores.mongo.output import MongoOutput
+
+        return MongoOutput(self.database)
+
+    @cached_property
+    def output_flusher(self) -> Flusher:
+        return Flusher(self.output)
+
+    @cached_property
+    def output_poller(self) -> OutputPoller:
+        return OutputPoller(self.output)
 
     @cached_property
     def event_feed(self) -> MongoEventFeed:

@@ -37,6 +37,7 @@ from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.collecting import collected
 from outbox_core.tasks.canvas.shortening import shorter_message
 from outbox_core.tasks.canvas.signatures import chord_mark, inherit_scheduled_for
+from outbox_core.tasks.output.streams import is_shared, sharing_stream
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.joining import django_transaction
 from outbox_core.tasks.task import outbox_of
@@ -71,9 +72,11 @@ class FollowOns:
     def following(self, headers: Mapping[str, Any] | None = None) -> Iterator[None]:
         """Keep all of the block's calls for the settlement, ordinary ones included, unless it raises."""
         self._state.body_ended = True
+        effect = self._run.effect
         with (
+            sharing_stream(effect, when=self._state.is_replacing or is_shared(effect)),
             assigned(is_too_late, not self._state.is_replacing),
-            collected(self._task.app, broker_queue(self._run.effect.queue), follows=True) as canvas,
+            collected(self._task.app, broker_queue(effect.queue), follows=True) as canvas,
         ):
             canvas.headers = headers or canvas.headers or self.headers
             yield

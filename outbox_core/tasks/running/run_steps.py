@@ -12,6 +12,7 @@ from outbox_core.errors import (
     ConfigurationError,
     InvalidInputError,
 )
+from outbox_core.tasks.output.writing import RunOutput
 from outbox_core.tasks.sql.uses import refusal_of
 from outbox_core.tasks.steps.log import Suspension
 from outbox_core.tasks.steps.retrying import prepare_step_retries
@@ -43,6 +44,7 @@ class RunSteps:
         self._early_call = ""
         self._started_at = run.now()
         self._is_inside_autoretry = False
+        self.output = RunOutput(task, run, state, self.stretch)
         self.log: CheckedStepLog | None = None
         self.final_error: BaseException | None = None
         """The error with which the function has ended, if `autoretry_for` must not retry it."""
@@ -57,6 +59,7 @@ class RunSteps:
                 self.log = self._log_class(self._task, self._run, self._worker.is_leaving, self._state.transaction)
                 self._run.note_steps()
                 self.log.refusal = refusal_of(self._run.effect)
+                self.log.output = self.output
                 self.log.started_at = self._started_at
                 self.log.is_inside_autoretry = self._is_inside_autoretry
                 for what in self._early_writes:
@@ -64,6 +67,20 @@ class RunSteps:
                 if self._early_call:
                     self.log.note_loose_call(self._early_call)
         return self.log
+
+    def stretch(self) -> int | None:
+        """Return how many steps the run has passed, or None while it runs code that another run executes too.
+
+        That is the code before a stored step, and the code that runs while a wait ends the run. Handlers have -1.
+        """
+        if self._state.body_ended:
+            return -1
+        log = self.log
+        if log is None:
+            workflow = self._run.call.workflow
+            return None if workflow and any(step.has_result for step in workflow.steps.values()) else 0
+        has_caught_up = log.has_progressed or (log.path.expected is None and log.path.has_passed_finished_steps())
+        return log.passed if has_caught_up and log.stopped is None else None
 
     @contextmanager
     def retrying(self) -> Iterator[None]:

@@ -47,6 +47,7 @@ async def transact_async(log: StepLog, step: StoredStep, body: Callable[[Any], o
 async def _call_body(log: StepLog, step: StoredStep, body: Callable[[Any], object], session: object) -> object:
     if not callable(body):
         raise InvalidInputError(f"step {step.label!r}: pass the body itself, not the result of a call")
+    log.before_body(step)
     async with outbox_of(log.task).using(session):
         with requiring_awaits(step, [session], _REMEDY) as returned:
             tasks = BodyTasks(session, log.task.__module__)

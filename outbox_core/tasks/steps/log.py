@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
+    from outbox_core.tasks.output.writing import RunOutput
 
 
 _WITH_FUNCTION = {StepKind.RUN, StepKind.TRANSACTION}
@@ -66,6 +67,9 @@ class StepLog:
         self._raised: list[StoredStep] = []
         self._caught: list[StoredStep] = []
         self._closed = False
+        self.passed = 0
+        """The number of steps that have given their value or their error to the task."""
+        self.output: RunOutput | None = None
         self._passed_at: datetime | None = None
         self.started_at = datetime.now(UTC)
         self._lock = threading.Condition()
@@ -149,6 +153,7 @@ class StepLog:
     def _note_ended(self, step: StoredStep) -> None:
         """Note that a step has given its value or its error to the task."""
         with self._lock:
+            self.passed += 1
             self._passed_at = max(self._passed_at or step.ended_at, step.ended_at)
 
     def _note_interrupted(self, step: StoredStep) -> None:
@@ -264,6 +269,11 @@ class StepLog:
         self._failures.append((error, failed))
         self._raised.append(failed)
         return failed
+
+    def before_body(self, step: StoredStep) -> None:
+        """Prepare to call the body of a step's transaction, which is called again after a conflict."""
+        if self.output is not None:
+            self.output.begin_again(step.label)
 
     def before_work(self) -> None:
         """Prepare to call a step's function, or to start its tasks."""

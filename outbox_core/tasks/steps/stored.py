@@ -227,6 +227,7 @@ class StoredStepLog(StepLog):
         def write(transaction: OutboxTransaction) -> StoredStep:
             nonlocal committing
             committing = False
+            self.before_body(step)
             ended = body(transaction)
             committing = True
             transaction.at_last(self.step_writer(ended))
@@ -329,6 +330,8 @@ class StoredStepLog(StepLog):
         transaction: Transaction | None = None,
         lease_ends: datetime | None = None,
     ) -> None:
+        if self.output is not None:
+            self.output.flush()
         with self._lock:
             position = self._position_of(step)
             path = self.path.change_with(step, self.run.now())

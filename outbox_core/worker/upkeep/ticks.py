@@ -18,7 +18,7 @@ from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 _PAGE = 1_000
 _REPAIR_PAGE = 10_000
 _QUEUE_CHECK_S = 60
-_CHUNK_PAGE = 200
-_CHUNKS_S = 10
+_SWEEP_PAGE = 200
+_SWEEP_S = 10
 
 _log = logging.getLogger("outbox.repair")
 
@@ -130,20 +130,21 @@ def repair_undrained(store: Store, runtime: Runtime) -> int:
     """Restore the undrained flag of each tenant whose counter is ahead of its cursor, and return the count (E16).
 
     A lost flag therefore only delays events. Also updates subscriptions to match the active pauses, and resumes effects
-    with no active pause (O09), and removes the chunks that no task needs.
+    with no active pause (O09), and removes the chunks and the output that no task needs.
     """
     if not store.maintenance.tick_due("repair", runtime.limits.repair_tick * TICK_SHARE):
         return 0
     repaired = _repair_flags(store)
     _repair_pauses(store, runtime)
-    _remove_chunks(store, runtime)
+    _sweep(store.maintenance.check_chunks, runtime)
+    _sweep(store.output.sweep, runtime)
     return repaired
 
 
-def _remove_chunks(store: Store, runtime: Runtime) -> None:
-    deadline = runtime.clock.monotonic() + _CHUNKS_S
+def _sweep(check: Callable[[int], int], runtime: Runtime) -> None:
+    deadline = runtime.clock.monotonic() + _SWEEP_S
     with suppress(AccessDeniedError):  # A role of an earlier release cannot have stored any.
-        while store.maintenance.check_chunks(_CHUNK_PAGE) == _CHUNK_PAGE:
+        while check(_SWEEP_PAGE) == _SWEEP_PAGE:
             if runtime.stopping() or runtime.clock.monotonic() > deadline:
                 return
 

@@ -24,6 +24,7 @@ from outbox_core.stores.mongo.client import estimated_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.output import erase_output
 from outbox_core.stores.mongo.task_data.base import DONE, ERASE, SCAN_S, chord_ids_of, of_tenant
 from outbox_core.stores.mongo.task_data.needed import NeededTasks
 
@@ -61,6 +62,7 @@ class ErasingTasks(NeededTasks):
             ended = list(map(StoredEffect, self._effects.find(query, hint=BY_ID, session=session)))
             if not ended:
                 return ended
+            erase_output(self._database, ended)
             discarded = edge_filter(DISCARD, self._tenant, [row.effect_id for row in ended])
             discard = edge_update(DISCARD, TransitionValues(outcome=DISCARDED))
             self._effects.update_many(discarded, discard, hint=BY_ID, session=session)

@@ -1,0 +1,155 @@
+"""The methods of `Outbox` that read a task's output."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from concurrent.futures import Future
+from typing import TYPE_CHECKING
+
+from outbox_core.base import OutboxBase
+from outbox_core.common.ids import Id, as_id, require_event_id, require_id
+from outbox_core.engine.run.running import current_tenant
+from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.tasks.output.model import OutputItem, OutputPage
+from outbox_core.tasks.output.polling import Batch, Cursor, read_batches
+from outbox_core.tasks.output.sources import Sources, Wanted
+from outbox_core.tasks.sql.rows import text_of_call
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Generator, Iterator
+
+    from outbox_core.store import Store
+
+UNKNOWN_S = 10.0
+"""How long a reader waits for an unknown id, whose call may be in a transaction that has not committed yet."""
+
+_MAX_OFFSET = 10**9
+
+
+class OutputMethods(OutboxBase):
+    """Reads the output of tasks."""
+
+    def output(self, task_id: Id, after: int = 0, tenant: Id | None = None) -> Generator[OutputItem, None, None]:
+        """Yield the items of a call's output after an offset, and wait for more until the call has ended.
+
+        This also waits while MongoDB is unavailable. Raises EffectNotFoundError if the id is unknown for 10 seconds.
+        In `OutboxTest` it never waits.
+        """
+        return self._follow(_Reader(self.store, _cursor(task_id, after, tenant)))
+
+    def _follow(self, reader: _Reader) -> Generator[OutputItem, None, None]:
+        while not reader.has_ended:
+            future = reader.ask()
+            try:
+                batch = future.result()
+            except EffectNotFoundError:
+                if reader.is_overdue() and not self._awaits_relay(reader):
+                    raise
+                continue
+            finally:
+                future.cancel()
+            yield from reader.take(batch)
+
+    def aoutput(self, task_id: Id, after: int = 0, tenant: Id | None = None) -> AsyncGenerator[OutputItem, None]:
+        """Like `output`, for `async for`. It does not block the event loop."""
+        return self._afollow(_Reader(self.store, _cursor(task_id, after, tenant)))
+
+    async def _afollow(self, reader: _Reader) -> AsyncGenerator[OutputItem, None]:
+        while not reader.has_ended:
+            future = reader.ask()
+            try:
+                batch = await asyncio.wrap_future(future)
+            except EffectNotFoundError:
+                if reader.is_overdue() and not await asyncio.to_thread(self._awaits_relay, reader):
+                    raise
+                continue
+            for item in reader.take(batch):
+                yield item
+
+    def _awaits_relay(self, reader: _Reader) -> bool:
+        """Return whether the call may still be in PostgreSQL."""
+        wanted = reader.cursor.wanted
+        text = text_of_call(wanted.task_id, wanted.tenant_id)
+        return not reader.is_in_test and self._rows_wait([text]) is not False
+
+    def output_page(
+        self, task_id: Id, *, after: int | None = None, limit: int = 200, tenant: Id | None = None
+    ) -> OutputPage:
+        """Return the last `limit` items of a call's output, or the first ones after an offset, without waiting.
+
+        The page may be shorter although more items follow. Raises EffectNotFoundError.
+        """
+        cursor = _cursor(task_id, 0 if after is None else after, tenant)
+        _require_number("limit", limit, least=1)
+        if after is None:
+            with self.store.output.reading() as reads:
+                key = Sources(reads, [cursor.wanted]).source(cursor.wanted).key
+                last = reads.end(key).offset - 1 if key else 0
+            cursor = _cursor(task_id, max(0, last - limit), tenant)
+        reader = _Reader(self.store, cursor)
+        items: list[OutputItem] = []
+        while len(items) < limit and not reader.has_ended:
+            batch = reader.read()
+            items += reader.take(batch)
+            if not batch.pages:
+                break
+        return OutputPage(tuple(items[:limit]), reader.has_ended and len(items) <= limit)
+
+
+def _cursor(task_id: Id, after: int, tenant: Id | None) -> Cursor:
+    require_event_id(as_id(task_id), "task_id")
+    _require_number("after", after, least=0)
+    tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
+    return Cursor(Wanted(as_id(task_id), tenant_id, current_tenant.get()), after, is_aligned=after == 0)
+
+
+def _require_number(name: str, value: object, *, least: int) -> None:
+    if not isinstance(value, int) or isinstance(value, bool) or not least <= value <= _MAX_OFFSET:
+        raise InvalidInputError(f"{name} must be a whole number from {least} to {_MAX_OFFSET:,}; got {value!r:.80}")
+
+
+class _Reader:
+    """One caller's place in a stream."""
+
+    def __init__(self, store: Store, cursor: Cursor) -> None:
+        self._store = store
+        self._after = cursor.after
+        self._unknown_since: float | None = None
+        self.cursor = cursor
+        self.has_ended = False
+        self.is_in_test = store.output.is_in_memory
+
+    def ask(self) -> Future[Batch]:
+        """Ask for the next batch. In a test, the stream ends with the items that are stored."""
+        if not self.is_in_test:
+            return self._store.output_poller.submit(self.cursor)
+        batch = self.read()
+        future: Future[Batch] = Future()
+        future.set_result(batch._replace(has_ended=not batch.pages))
+        return future
+
+    def read(self) -> Batch:
+        """Read the next batch now, even if it is empty."""
+        with self._store.output.reading() as reads:
+            result = read_batches(reads, [self.cursor])[self.cursor]
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    def take(self, batch: Batch) -> Iterator[OutputItem]:
+        """Move past a batch, and yield its new items."""
+        self._unknown_since = None
+        self.has_ended = batch.has_ended
+        for page in batch.pages:
+            self.cursor = Cursor(self.cursor.wanted, page.end.offset - 1, is_aligned=True)
+            yield from page.items(self._after)
+
+    def is_overdue(self) -> bool:
+        """Note that the call is unknown. Returns True each time that this has lasted for UNKNOWN_S."""
+        now = time.monotonic()
+        self._unknown_since = self._unknown_since or now
+        if now - self._unknown_since < UNKNOWN_S and not self.is_in_test:
+            return False
+        self._unknown_since = None
+        return True

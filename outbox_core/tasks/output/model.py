@@ -1,0 +1,143 @@
+"""The items of a stream, the pages in which they are stored, and the protocols of their store.
+
+A page's id is its stream's key and the offset of its first item. A writer inserts only at the end that it has seen on a
+majority, so the unique id leaves no gap and no overlap, without a counter or a transaction.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_values import StoredValue
+    from outbox_core.errors import OutboxError
+
+MAX_VALUE_BYTES = 64 * 1024
+MAX_STREAM_BYTES = 16 * 1024 * 1024
+MAX_PAGE_ITEMS = 500
+_LEAST_ITEM_BYTES = 32
+"""A shorter value counts as this long, which bounds the number of a stream's items."""
+
+
+@dataclass(frozen=True, slots=True)
+class OutputItem:
+    """A value that a task has written with `self.output.write`."""
+
+    offset: int
+    """Its position in the stream, from 1. Pass it as `after` to continue with the next item."""
+    value: Any
+    task_id: str
+    """The task that has written it."""
+    step: str
+    """The step in which it was written, or "" outside steps."""
+    part: str
+    """Identifies one step of one task, or the code between two of its steps."""
+    is_first: bool
+    """Whether it begins an attempt at its part, and so replaces the part's earlier items."""
+
+
+@dataclass(frozen=True, slots=True)
+class OutputPage:
+    """What `Outbox.output_page` returns."""
+
+    items: tuple[OutputItem, ...]
+    has_ended: bool
+    """Whether the call has ended, and no item follows these."""
+
+
+class Entry(NamedTuple):
+    """An item as it is buffered and stored. `data` is the value as JSON in UTF-8."""
+
+    data: bytes
+    step: str
+    part: str
+    is_first: bool
+
+    @property
+    def size(self) -> int:
+        """The number of bytes that it counts for in its stream."""
+        return max(len(self.data), _LEAST_ITEM_BYTES)
+
+
+class Position(NamedTuple):
+    """An offset in the stream with this key."""
+
+    key: str
+    offset: int
+
+
+class End(NamedTuple):
+    """The offset of a stream's next item, and the size of the items before it."""
+
+    offset: int = 1
+    size: int = 0
+
+
+class Page(NamedTuple):
+    """Consecutive items that one run has stored together. It has no entries once its task is erased."""
+
+    start: Position
+    end: End
+    task_id: str
+    writer: str
+    """The token by which a run recognizes its own page, if the response to the insert was lost."""
+    entries: Sequence[Entry]
+
+    @property
+    def next(self) -> Position:
+        """Where the next page starts."""
+        return Position(self.start.key, self.end.offset)
+
+    def items(self, after: int) -> list[OutputItem]:
+        """Decode the items after an offset."""
+        return [
+            OutputItem(offset, json.loads(entry.data), self.task_id, entry.step, entry.part, entry.is_first)
+            for offset, entry in enumerate(self.entries, self.start.offset)
+            if offset > after
+        ]
+
+
+class OutputReads(Protocol):
+    """Reads from a majority, none of which sees older data than the one before it. Each may raise TransientError."""
+
+    commands: int
+    """The number of commands so far."""
+
+    def tasks(self, task_ids: Collection[str]) -> Sequence[StoredEffect]:
+        """Return the tasks of all tenants that have these ids and have not expired, without their data."""
+
+    def values(self, keys: Collection[str]) -> Mapping[str, StoredValue]:
+        """Return those of the result backend's values that exist."""
+
+    def pages_at(self, starts: Collection[Position]) -> Sequence[Page]:
+        """Return the pages that start exactly at these positions."""
+
+    def pages_from(self, starts: Collection[Position], length: int) -> tuple[Sequence[Page], bool]:
+        """Return the pages that start within `length` offsets from these positions, and whether that is all of them."""
+
+    def end(self, key: str) -> End:
+        """Return the end of a stream."""
+
+
+class OutputStore(Protocol):
+    """The output of all tenants. Every call may raise TransientError."""
+
+    is_in_memory: bool
+
+    def reading(self) -> AbstractContextManager[OutputReads]:
+        """Begin a series of reads."""
+
+    def insert(self, pages: Sequence[Page]) -> Mapping[Position, OutboxError | None]:
+        """Store pages, and return the error of each one that was refused. It is None if a page starts there already."""
+
+    def claims(self, effect_ids: Collection[str]) -> Mapping[str, str]:
+        """Return the current claim id of each of these tasks that is claimed."""
+
+    def sweep(self, limit: int) -> int:
+        """Check up to `limit` pages that are due, and return their number. Deletes the streams whose calls are gone."""
