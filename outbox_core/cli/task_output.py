@@ -15,6 +15,7 @@ from outbox_core.cli.options import options_text
 from outbox_core.cli.output import counted, echo, print_table
 from outbox_core.cli.workflow import workflow_lines
 from outbox_core.common.ids import is_built_in
+from outbox_core.common.tags import tag_entries
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT, TASK
 from outbox_core.engine.model.workers import node_name
@@ -212,6 +213,7 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         ("subscription", task.subscription),
         ("queue", task.queue or default_queue),
         ("tenant", "" if task.tenant_id == DEFAULT_TENANT else task.tenant_id),
+        *(("tag", entry) for entry in tag_entries(task.tags)),
         *(("limit", charge.text()) for charge in detail.limits),
         ("called", _moment(task.created_at, detail.now)),
         ("deadline", _moment(task.deadline, detail.now)),

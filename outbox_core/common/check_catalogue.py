@@ -107,6 +107,13 @@ class Check(Enum):
         "The option has no effect on this call.",
         "Correct its name, or pass it to the task's decorator.",
     )
+    INVALID_TAGS = (
+        "invalid-tags",
+        Stage.CALL,
+        "The call runs and keeps the tags that it inherits, but a search for its own tags can miss it.",
+        "Correct the tags, or put other data in `headers`.",
+        "0.7",
+    )
     ORDINARY_CALL_IN_TRANSACTION = (
         "ordinary-call-in-transaction",
         Stage.CALL,

@@ -10,6 +10,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Container, Iterable, Mapping
+from itertools import islice
+from typing import Any
 
 from outbox_core.common.ids import as_id
 from outbox_core.errors import InvalidInputError
@@ -33,13 +35,13 @@ def require_tags(tags: object) -> dict[str, str]:
     if not isinstance(tags, Mapping):
         raise InvalidInputError(f"tags must be a dict such as {{'user': 42}}, not {type(tags).__name__}")
     if len(tags) > MAX_TAGS:
-        raise InvalidInputError(f"a call has at most {MAX_TAGS} tags; got {len(tags)}")
+        raise InvalidInputError(f"a call has at most {MAX_TAGS} tags")
     return {_require_key(key): _require_value(key, value) for key, value in tags.items()}
 
 
 def _require_key(key: object) -> str:
     if not isinstance(key, str) or not _KEY.fullmatch(key):
-        raise InvalidInputError(f"a tag's key must have 1 to 64 characters of A-Za-z0-9._-; got {key!r:.80}")
+        raise InvalidInputError("a tag's key must have 1 to 64 characters of A-Za-z0-9._-")
     return str.__str__(key)  # The value of an enum's member, rather than its name.
 
 
@@ -64,12 +66,47 @@ def read_tags(entries: object) -> dict[str, str]:
 
 
 def tags_trace(tags: Mapping[str, str], given: Container[str] = ()) -> dict[str, str]:
-    """Return what a call with these tags adds to its trace context. It was given those whose keys are in `given`."""
-    if not tags:
+    """Return what a call adds to its trace context for the first MAX_TAGS tags. `given` has the keys it was given."""
+    kept = dict(islice(tags.items(), MAX_TAGS))
+    given_tags = {key: value for key, value in kept.items() if key in given}
+    return entries_trace([*tag_entries(kept), *tag_entries(given_tags, top=True)])
+
+
+def entries_trace(entries: object) -> dict[str, str]:
+    """Return what a call with a list of entries, which may be malformed, adds to its trace context."""
+    strings = _strings(entries)
+    return {TRACED_TAGS: json.dumps(strings, separators=(",", ":"))} if strings else {}
+
+
+def only_tags(trace: Mapping[str, str]) -> dict[str, str]:
+    """Return the part of a trace context that holds its tags."""
+    return {TRACED_TAGS: trace[TRACED_TAGS]} if TRACED_TAGS in trace else {}
+
+
+def without_tags(trace: Mapping[str, str]) -> dict[str, str]:
+    """Return the rest of a trace context."""
+    return {name: value for name, value in trace.items() if name != TRACED_TAGS}
+
+
+def tag_fields(trace: Mapping[str, str]) -> dict[str, Any]:
+    """Return the indexed field of a call with this trace context. A call without tags lacks it, and so has no key."""
+    entries = traced_entries(trace)
+    return {TAGS: entries} if entries else {}
+
+
+def without_inherited_tags(trace: Mapping[str, str]) -> dict[str, str]:
+    """Return a trace context with only the tags that its call was given."""
+    given = _given_tags(traced_entries(trace))
+    return without_tags(trace) | tags_trace(given, given)
+
+
+def continued_tags(replaced: Mapping[str, Any], successor: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields with which the task that takes over an id keeps the tags of the replaced one, as given."""
+    if TAGS not in replaced:
         return {}
-    given_tags = {key: value for key, value in tags.items() if key in given}
-    entries = [*tag_entries(tags), *tag_entries(given_tags, top=True)]
-    return {TRACED_TAGS: json.dumps(entries, separators=(",", ":"))}
+    entries = [*_strings(replaced[TAGS]), *successor.get(TAGS, ())]
+    trace = {**successor["trace"], **tags_trace(read_tags(entries), _given_tags(entries))}
+    return {"trace": trace, **tag_fields(trace)}
 
 
 def traced_entries(trace: Mapping[str, str]) -> list[str]:
@@ -81,6 +118,10 @@ def traced_entries(trace: Mapping[str, str]) -> list[str]:
     except (TypeError, ValueError, RecursionError):
         return []
     return _strings(entries)[: 2 * MAX_TAGS]
+
+
+def _given_tags(entries: Iterable[str]) -> dict[str, str]:
+    return read_tags([entry.removeprefix(_GIVEN) for entry in entries if entry.startswith(_GIVEN)])
 
 
 def _strings(entries: object) -> list[str]:

@@ -12,6 +12,7 @@ from outbox_core.boards.model import without_labels
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.common.payload import result_as_json
+from outbox_core.common.tags import only_tags, without_tags
 from outbox_core.engine.limits.holds import HoldTime, hold_limit
 from outbox_core.engine.model.causes import caused_by, current_cause
 from outbox_core.engine.model.effect import PROJECTION, Origin
@@ -551,7 +552,8 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
         task = replace(task, queue=moved_queue(task.queue, effect.moved_to))
     dependent = not (subscription.declared or task.unique)  # Other calls may be merged into a unique task.
     origin = Origin(effect.sub_id, effect.event_id, effect.seq, dependent, provisional=provisional)
-    job.result.follow_ons.append(replace(task, trace=effect.trace, origin=origin, matched_at=effect.created_at))
+    trace = without_tags(effect.trace) | only_tags(task.trace)
+    job.result.follow_ons.append(replace(task, trace=trace, origin=origin, matched_at=effect.created_at))
     run = RunRecord(
         bot_id=task.bot_id, args=subscription.vars, started_at=now, finished_at=now, result={"task_id": task.task_id}
     )

@@ -236,6 +236,7 @@ EXAMPLES = {
 
         sync.apply_async([7], task_id="sync-7")
     """),
+    "invalid-tags": example('mail.apply_async([17], tags={"customer id": 42})'),
     "unknown-call-option": example("mail.apply_async([17], coutdown=60)"),
     "unverified-session": example(
         """

@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.payload import stored_text
+from outbox_core.common.tags import TAGS, TRACED_TAGS
 from outbox_core.engine.keys.staged import EVENTS_KEY, RELAY, RELAYED, RELAYED_KEPT, StagedKey, unmerged
 from outbox_core.engine.keys.unique import read_unique
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 _KEY_FIELDS = ("ordering_key", "position", "dead_blocks", "key_changed")
 _CALL_FIELDS = (
     "merge", "unique_key", "debounce_key", "chunks", "origin", "place", "related", "review_at", CHARGES, LIMIT_KEYS,
+    TAGS, f"trace.{TRACED_TAGS}",
 )  # fmt: skip
 
 

@@ -10,6 +10,7 @@ import json
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
+from outbox_core.common.tags import TAGS, TRACED_TAGS, tag_fields
 from outbox_core.engine.keys.staged import unmerged
 from outbox_core.engine.keys.unique import expiry, unique_fields, unique_of
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, charge_fields
@@ -133,6 +134,8 @@ def _fields_of_arguments(waiting: Mapping[str, Any], call: NewTask, *, is_shared
     # The trace names the event from which these arguments come.
     if call.origin or SOURCE in call.trace or _is_backfilled(waiting):
         fields["trace"] = dict(call.trace)
+    if TRACED_TAGS in call.trace or TAGS in waiting:  # An erasure by tag must find these arguments.
+        fields |= {"trace": dict(call.trace), TAGS: _REMOVED, **tag_fields(call.trace)}
     if call.place:  # An erasure of the caller finds its arguments by this.
         fields |= call.place.fields()
     if is_large(call.message):

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, task_key
+from outbox_core.common.tags import TAGS
 from outbox_core.engine.keys.staged import UNMERGED, StagedKey, unmerged
 from outbox_core.engine.keys.unique_codec import STARTED, as_expressions
 from outbox_core.engine.model.states import UNFINISHED, State
@@ -42,7 +43,7 @@ TASK_FIELDS = [
     "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
     "rank", "position",
     "revoked", "claims", "outcome", "done_at", "replaced_by", "origin", "ordering_key", "updated_at", "last_staged",
-    "without_undo", *STARTED,
+    "without_undo", TAGS, *STARTED,
 ]  # fmt: skip
 
 _SPARE_ROWS = 10

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex
 from outbox_core.common.ids import ALL_TENANTS, dead_event_key, projection_key, task_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json
+from outbox_core.common.tags import only_tags
 from outbox_core.engine.model import states
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.repeats import LaunchName
@@ -568,7 +569,10 @@ class NewTask:
         """Return the call of `FAIL_CANVAS` that is stored instead of this call, under the new id `task_id`."""
         message = json.dumps({**json.loads(self.message), DISCARDED_CALL: [self.task_id, self.bot_id, error]})
         queue = broker_queue(self.queue)
-        return NewTask(tenant_id=self.tenant_id, task_id=task_id, bot_id=FAIL_CANVAS, message=message, queue=queue)
+        trace = only_tags(self.trace)  # For its error links.
+        return NewTask(
+            tenant_id=self.tenant_id, task_id=task_id, bot_id=FAIL_CANVAS, message=message, queue=queue, trace=trace
+        )
 
     def revocation_keys(self) -> list[str]:
         """Return the keys under which an earlier revocation of a follow-on or relayed task is remembered."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import require_own, task_key
 from outbox_core.common.payload import json_bytes
+from outbox_core.common.tags import TAGS, continued_tags
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.engine.keys.named_mongo import NamedCalls
 from outbox_core.engine.keys.ordering_mongo import Ordering
@@ -145,7 +146,7 @@ class MongoEffectStore(
         by_id = {task_key(task.tenant_id, task.task_id): (task, position) for task, position in successors}
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
         fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
-        fields += ["origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS]
+        fields += ["origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS, TAGS]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
@@ -156,6 +157,7 @@ class MongoEffectStore(
                 task, position = by_id[old["_id"]]
                 document = task_document(task.continuing(StoredEffect(old).claimed_at), now, revocations, position)
                 successor = self._continued(old, document, transaction) | inherited_deadline(old, document)
+                successor |= continued_tags(old, document)
                 if old.get("origin"):
                     successor["origin"] = {**old["origin"], "dependent": False, "provisional": False}
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import Field
 
 from outbox_core.common.ids import TASKS, split_key, task_key
-from outbox_core.common.tags import TAGS, traced_entries
+from outbox_core.common.tags import tag_fields
 from outbox_core.engine.keys.named import NAMED
 from outbox_core.engine.keys.named_codec import lacks_keys, named_fields
 from outbox_core.engine.keys.unique_codec import key_fields
@@ -220,7 +220,7 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         document["merged_calls"] = task.merged_calls
     if task.place:
         document |= task.place.fields()
-    document |= _cause_fields(task) | _tag_fields(task)
+    document |= _cause_fields(task) | tag_fields(task.trace)
     if task.relayed or task.is_occurrence:  # Only this document keeps the call from being stored again.
         document["keeps_id"] = True
     if task.continues:
@@ -253,11 +253,6 @@ def _cause_fields(task: NewTask) -> dict[str, Any]:
     if task.copy_of:
         fields["copy_of"] = task.copy_of._asdict()
     return fields
-
-
-def _tag_fields(task: NewTask) -> dict[str, Any]:
-    entries = traced_entries(task.trace)
-    return {TAGS: entries} if entries else {}
 
 
 def revocation_times(documents: Iterable[Mapping[str, Any]]) -> dict[str, datetime]:

@@ -10,6 +10,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key, task_key
+from outbox_core.common.tags import TAGS
 from outbox_core.engine.model import states
 from outbox_core.engine.model.effect import Revoked
 from outbox_core.engine.model.flow import BULK_UNDO_RANK
@@ -67,6 +68,7 @@ _FIELDS = [
     "without_undo",
     "undone_by",
     "undo_reports",
+    TAGS,
 ]
 _MESSAGE_FIELDS = ["message", "retries", "debounce_key", "history.edge"]
 """A call, and the fields that show whether its arguments may have been replaced."""

@@ -90,6 +90,7 @@ def failing_after_run(entropy: Entropy, effect: Effect, error: str) -> list[NewT
         bot_id=effect.name,
         message=effect.call.message,
         queue=effect.queue,
+        trace=effect.trace,
     )
     try:
         return [own.failing_canvas(entropy.token(), error)]

@@ -11,6 +11,7 @@ from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from outbox_core.common.tags import without_tags
 from outbox_core.engine.model.chunks import KEPT, chunk_ids, distinct, packed, split, unpacked
 from outbox_core.engine.model.effect import STORE_CALLS, NewTask, Origin
 from outbox_core.engine.model.stored_queues import broker_queue
@@ -66,7 +67,7 @@ def _holding(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> NewTask:
         default_queue=calls[0].default_queue,
         # Its workflow leads an erasure to it, and a worker, instead of a TTL index, ends its retention.
         place=Place(place.root, place.parent, place.after) if place else None,
-        trace=calls[0].trace,
+        trace=without_tags(calls[0].trace),
         chunks=(*chunks, *distinct(chunk for call in calls for chunk in call.chunks)),
     )
 

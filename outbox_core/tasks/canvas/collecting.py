@@ -32,6 +32,7 @@ from outbox_core.tasks.sending.postponed import limited_waits
 from outbox_core.tasks.sending.producer import bounded_producer, with_producer
 from outbox_core.tasks.sending.routing import expected_route
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
+from outbox_core.tasks.sending.tags import keeping_own_tags
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.steps.outside import should_send
@@ -153,7 +154,8 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
             return original(signature, *args, **options)
         refuse_canvas_deadline(app, signature, {**signature.options, **options})
         if canvas_of(app) and options.get("session") is None:
-            return original(signature, *args, **options)
+            with keeping_own_tags(app, signature, options):
+                return original(signature, *args, **options)
         durable = first_durable(app, [signature, *(options.get("chain") or ())])
         first = durable or {"task": "a canvas", "options": {}}
         if not should_send(f"a call of {first['task']}", has_id="task_id" in first["options"]):
@@ -169,7 +171,11 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
         tenant = options.get("tenant", signature.options.get("tenant"))
         if tenant is None and not isinstance(signature, group):  # A group's members may have different tenants.
             tenant = durable["options"].get("tenant")
-        with acting_for(as_id(tenant or current_tenant.get())), collected(app, _queue_of(app, durable), session):
+        with (
+            acting_for(as_id(tenant or current_tenant.get())),
+            keeping_own_tags(app, signature, options),
+            collected(app, _queue_of(app, durable), session),
+        ):
             return send()
 
     return apply

@@ -12,8 +12,10 @@ from celery.utils.functional import maybe_list
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.django_schemas import schema_headers
+from outbox_core.common.tags import only_tags
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.stored_queues import unkeyed_queue
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import walk
 from outbox_core.tasks.internals import default_options, receivers_of
@@ -23,6 +25,7 @@ from outbox_core.tasks.periodic.timing import timing_of
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.publishing import PUBLISH_SIGNALS, Publication
 from outbox_core.tasks.sending.selection import is_selected
+from outbox_core.tasks.sending.tags import acting_for_tags
 from outbox_core.tasks.sql.rows import encode_row
 from outbox_core.tasks.task import is_durable, overrides, remote_task
 
@@ -106,7 +109,7 @@ def _durable_task(app: Any, signature: Any) -> Any:
 def scheduled_call(task: Any, key: str, name: str, tenant_id: str, call: Mapping[str, Any]) -> NewTask:
     """Build the call of a schedule from `args`, `kwargs` and `options`. Raises InvalidInputError.
 
-    It gets nothing from the sender's context, such as a trace or a parent, because it outlives that.
+    It gets nothing from the sender's context, such as a trace, tags or a parent, because it outlives that.
     """
     args = tuple(call.get("args") or ())
     kwargs = dict(call.get("kwargs") or {})
@@ -120,13 +123,16 @@ def scheduled_call(task: Any, key: str, name: str, tenant_id: str, call: Mapping
             options.setdefault("unique_key", key)
     publication = Publication(task)
     publication.is_observed = False
-    built = build_call(task, tenant_id, args, kwargs, options, publication=publication)
+    with assigned(acting_for_tags, {}):
+        built = build_call(task, tenant_id, args, kwargs, options, publication=publication)
     if is_large(built.message):
         raise InvalidInputError(f"task {task.name}: a schedule's call is above OUTBOX_MAX_EVENT_BYTES; pass an id")
     if isinstance(built.due, timedelta) and built.due:  # A countdown begins with each occurrence.
         built = replace(built, message=json.dumps({**json.loads(built.message), "eta": None}))
     # The task's limits may change meanwhile, and release 0.6.0 must be able to claim the call after a rollback.
-    return replace(built, task_id="occurrence", trace={}, charges=(), queue=unkeyed_queue(built.queue))
+    return replace(
+        built, task_id="occurrence", trace=only_tags(built.trace), charges=(), queue=unkeyed_queue(built.queue)
+    )
 
 
 def _check(task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: Mapping[str, Any]) -> None:

@@ -28,6 +28,7 @@ from outbox_core.tasks.sending.limits import charges_of
 from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError, default_queue_of, expected_route, routed
+from outbox_core.tasks.sending.tags import OWN_TAGS, check_tags, trace_of_tags
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, refuse_unique
 from outbox_core.tasks.serialization import encode_call, require_shallow
 from outbox_core.tasks.task import is_durable, outbox_of
@@ -63,7 +64,7 @@ _KNOWN = frozenset({
     *_REQUEST_FIELDS, *_FOLLOW_ONS, *_PUBLISHING, *UNIQUE_OPTIONS,
     "task_id", "tenant", "countdown", "eta", "expires", "retries", "headers", "time_limit", "soft_time_limit", "queue",
     "priority", "serializer", "add_to_parent", "result_cls", "task_type", "ordering_key", "chord", "durable", RANK,
-    "periodic", "deadline",
+    "periodic", "deadline", OWN_TAGS,
 })  # fmt: skip
 """Any other option becomes one of the request's `properties`, as in Celery."""
 
@@ -139,6 +140,7 @@ def _build(
     deadline = deadline_of(options)
     if deadline and unique:
         raise InvalidInputError("deadline: a unique or debounced call is merged with others, so it cannot have one")
+    tags = trace_of_tags(task, options, is_unique=unique is not None)
 
     results = _chord_results(args)
     if results:
@@ -183,7 +185,7 @@ def _build(
             replaces=bool(options.get("replaced_task_nesting")),
             members=members,
             place=place_of_call(task.app, task.name, options),
-            trace={**trace, **trace_of_call()},
+            trace={**trace, **trace_of_call(), **tags},
             chunks=chunks,
             charges=charges,
         )
@@ -286,6 +288,7 @@ def _check(task: DurableTask, tenant_id: str, options: Mapping[str, Any]) -> Non
     """Check the routed options of a call, and its follow-on tasks."""
     stamps = options.get("stamped_headers") or ()
     check_call_options(task.app, task.name, options.keys() - _KNOWN, is_durable=True, stamps=stamps)
+    check_tags(task, options)
     if "task_id" in options:
         require_event_id(as_id(options["task_id"]), "task_id")
     if deadline_of(options) and task.outbox_flow.batch:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.tags import TAGS, read_tags
 from outbox_core.engine.model.outcomes import RAISED
+from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chords import check_call
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.tasks.running.stopping import revoke_tasks
+from outbox_core.tasks.sending.tags import acting_for_tags
 from outbox_core.tasks.undo.arguments import UndoSignatures
 from outbox_core.tasks.undo.called import have_calls_ended
 
@@ -36,7 +39,8 @@ def call_undos(self: Any, task_id: str) -> None:
     handler = self.app.outbox.tasks.get(task.name)
     serializer = handler.task.serializer if handler else self.app.conf.task_serializer
     signatures = UndoSignatures(self.app, run.store, read.workflow, serializer)
-    errors = [error for undo in _due_undos(task, read.workflow) if (error := _call(self, signatures, undo))]
+    with assigned(acting_for_tags, read_tags(task.document.get(TAGS))):
+        errors = [error for undo in _due_undos(task, read.workflow) if (error := _call(self, signatures, undo))]
     if errors:
         raise DefinitiveError(f"{len(errors)} of the undos of task {task_id} could not be called: {errors[0]}") from (
             ExceptionGroup("undos that were not called", errors)

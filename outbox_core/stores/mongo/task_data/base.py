@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
+from outbox_core.common.tags import TAGS
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS
 from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.model.causes import SOURCE
@@ -52,6 +53,7 @@ _DATA = (
     CHARGES,
     LIMIT_KEYS,
     LINE,
+    TAGS,
 )
 ERASE = {
     **dict.fromkeys(_DATA, "$$REMOVE"),

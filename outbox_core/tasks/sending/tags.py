@@ -1,0 +1,105 @@
+"""Decide which tags a new call has: those that it is given, and those of the task that makes it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
+from outbox_core.common.ids import OWN_TASKS
+from outbox_core.common.tags import MAX_TAGS, TAGS, read_tags, require_tags, tags_trace, traced_entries
+from outbox_core.engine.model.effect import ACCUMULATE
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.canvas.signatures import first_durable, walk
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.internals import is_unread_generator
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+OWN_TAGS = "outbox_own_tags"
+"""An internal option with a signature's own tags, because Celery replaces its option `tags` with that of its canvas."""
+
+acting_for_tags: ContextVar[Mapping[str, str] | None] = ContextVar("outbox_tags", default=None)
+"""The tags that new calls inherit instead of the running task's, as when one of the outbox's tasks calls an undo."""
+
+
+def inherited_tags() -> Mapping[str, str]:
+    """Return the tags that the running task passes on. A batch function is not the run of one call, so it has none."""
+    if (tags := acting_for_tags.get()) is not None:
+        return tags
+    attempt = current_attempt.get()
+    return read_tags(traced_entries(attempt.run.effect.trace)) if attempt else {}
+
+
+def has_tags(task_name: str) -> bool:
+    """Return whether a task's calls have tags. Of the outbox's own tasks, only one can be a part of a canvas."""
+    return task_name == ACCUMULATE or not OWN_TASKS.match(task_name)
+
+
+def check_tags(task: Any, options: Mapping[str, Any]) -> None:
+    """Fail a check for each dict of tags in a call's options that cannot be indexed."""
+    for tags in _given_dicts(options):
+        try:
+            require_tags(tags)
+        except InvalidInputError as error:
+            _fail_check(task, str(error))
+
+
+def trace_of_tags(task: Any, options: Mapping[str, Any], *, is_unique: bool) -> dict[str, str]:
+    """Return what a call's tags add to its trace context.
+
+    A unique call inherits none, because other callers may depend on it. If there are too many, the inherited keys are
+    kept, so that the call is still cancelled and erased with its caller.
+    """
+    given: dict[str, str] = {}
+    for tags in _given_dicts(options):
+        with suppress(InvalidInputError):  # `check_tags` has reported it.
+            given |= require_tags(tags)
+    tags = given if is_unique else {**inherited_tags(), **given}
+    if not tags or not has_tags(task.name):
+        return {}
+    if len(tags) > MAX_TAGS:
+        _fail_check(task, f"a call has at most {MAX_TAGS} tags, including those of its caller and its canvas")
+    return tags_trace(tags, given)
+
+
+def _given_dicts(options: Mapping[str, Any]) -> list[Mapping[Any, Any]]:
+    """A stamp or a value of another type is the application's own."""
+    if TAGS not in options or TAGS in (options.get("stamped_headers") or ()):
+        return []
+    return [tags for tags in (options[TAGS], options.get(OWN_TAGS)) if isinstance(tags, Mapping)]
+
+
+def _fail_check(task: Any, problem: str) -> None:
+    """An undo or a chord's body was accepted earlier, and must run."""
+    checks = checks_of(task.app)
+    attempt = current_attempt.get()
+    fail = checks.report if attempt and OWN_TASKS.match(attempt.task.name) else checks.fail
+    fail(Check.INVALID_TAGS, task.name, f"task {task.name}: {problem}")
+
+
+@contextmanager
+def keeping_own_tags(app: Any, canvas: Any, options: Mapping[str, Any]) -> Iterator[None]:
+    """Let the durable tasks of a canvas keep their own tags while it is sent with others."""
+    has_canvas_tags = TAGS in options or TAGS in canvas.options
+    tagged = list(_tagged_parts(app, canvas)) if has_canvas_tags else []
+    for part in tagged:
+        part["options"][OWN_TAGS] = part["options"][TAGS]
+    try:
+        yield
+    finally:
+        for part in tagged:
+            part["options"].pop(OWN_TAGS, None)
+
+
+def _tagged_parts(app: Any, canvas: Any) -> Iterator[Any]:
+    for part in walk(canvas):
+        for members in filter(is_unread_generator, part["kwargs"].values()):
+            list(members)  # Otherwise `walk` would read only the first.
+        is_tagged = isinstance(part["options"].get(TAGS), Mapping) and OWN_TAGS not in part["options"]
+        if is_tagged and part is not canvas and first_durable(app, part) is not None:
+            yield part
