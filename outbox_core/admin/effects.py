@@ -81,10 +81,11 @@ class AdministeredEffects(EffectStore, Protocol):
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """Return raw run records by effect id, omitting missing ones. A run record can outlive its effect."""
 
-    def counts(self) -> Mapping[str, int]:
+    def counts(self, most_done: int | None = None) -> Mapping[str, int]:
         """Count effects by state in one snapshot, with done effects as `done:<outcome>`.
 
-        Uses only the index. Effects in an unknown state are not counted.
+        Uses only the index. Effects in an unknown state are not counted, nor are done effects other than the
+        latest `most_done`.
         """
 
     def dead(

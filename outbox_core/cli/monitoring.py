@@ -19,7 +19,7 @@ from outbox_core.common.terminal import say
 from outbox_core.dev.supervisor import StopRequested, stop_signals
 from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.operations.metrics import Snapshots, exported
-from outbox_core.operations.stats import tenant_stats
+from outbox_core.operations.stats import is_done, tenant_stats
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -47,9 +47,10 @@ def stats(*, tenant: str, watch: bool, interval: float, as_json: bool) -> None:
     JSON, with --watch one line per refresh:
       {"tenant_id", "now", "last_seq", "drained_seq", "undrained", "live",
       "rows": {"pending": N, "claimed": N, "failed": N, "done:delivered": N,
-      "done:<reason>": N}, "next_due", "subscriptions", "enabled",
+      "done:<reason>": N}, "next_due", "subscriptions", "enabled", "exact",
       "pauses": [same as `paused`, including pauses for all tenants]}
-    "rows" counts calls by state and omits states with none.
+    "rows" counts calls by state and omits states with none. Only the latest
+    million done calls are counted; "exact" is false if that limit was reached.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox, contextlib.suppress(KeyboardInterrupt):
         found = tenant_stats(outbox.tenant(tenant))
@@ -84,12 +85,14 @@ def _print_stats(found: TenantStats, pauses: Sequence[Pause], *, as_json: bool, 
         counts = {"rows": dict(sorted(found.rows.items())), "undrained": found.undrained, "live": found.live}
         print_json({**fields_of(found), **counts, "pauses": [pause_document(pause) for pause in pauses]})
         return
+    lower_bounds = {name: f"at least {count}" for name, count in found.rows.items() if is_done(name)}
+    calls = found.rows if found.exact else {**found.rows, **lower_bounds}
     rows = [
         ("tenant", found.tenant_id),
         ("server time", instant_text(found.now)),
         ("events", f"{found.last_seq}, drained up to {found.drained_seq}"),
         ("subscriptions", f"{found.subscriptions}, enabled {found.enabled}"),
-        *((f"calls {state}", count) for state, count in sorted(found.rows.items())),
+        *((f"calls {state}", count) for state, count in sorted(calls.items())),
         ("next due", instant_text(found.next_due) or "nothing"),
         *(("paused", f"{pause.scope} since {instant_text(pause.at)} by {pause.by}: {pause.why}") for pause in pauses),
     ]

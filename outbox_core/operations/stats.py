@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.model.states import LIVE
+from outbox_core.engine.model.states import LIVE, State
 from outbox_core.engine.model.stored import NEVER_DUE
 
 if TYPE_CHECKING:
@@ -14,6 +14,9 @@ if TYPE_CHECKING:
 
     from outbox_core.store import TenantStore
 
+MAX_DONE = 1_000_000
+"""The done effects that are counted. A count of all would take longer as the history grows."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TenantStats:
@@ -21,6 +24,8 @@ class TenantStats:
 
     `rows` counts effects by state, with done effects under `done:<outcome>`. `next_due` is the earliest due time of a
     live effect; a wait without a timeout has none. `now` is server time.
+
+    Unless `exact`, the counts of done effects cover only the latest ones, and are lower bounds.
     """
 
     tenant_id: str
@@ -31,6 +36,7 @@ class TenantStats:
     next_due: datetime | None
     subscriptions: int
     enabled: int
+    exact: bool = True
 
     @property
     def undrained(self) -> int:
@@ -43,6 +49,11 @@ class TenantStats:
         return sum(self.rows.get(state.value, 0) for state in LIVE)
 
 
+def is_done(name: str) -> bool:
+    """Return whether a key of `TenantStats.rows` counts done effects."""
+    return name.startswith(f"{State.DONE}:")
+
+
 def tenant_stats(store: TenantStore) -> TenantStats:
     """Read a tenant's statistics. The reads are not atomic. Raises TransientError."""
     # Read the head, then the cursor, then the effects, so every event reported as drained has its effects counted.
@@ -50,7 +61,8 @@ def tenant_stats(store: TenantStore) -> TenantStats:
     cursor = store.progress.look()
     drained_seq = 0 if cursor is None else cursor.seq
     subscriptions = store.subscriptions.all()
-    rows = store.effects.counts()
+    rows = store.effects.counts(MAX_DONE)
+    done = sum(count for name, count in rows.items() if is_done(name))
     next_due = store.effects.next_due()
     return TenantStats(
         tenant_id=store.tenant_id,
@@ -61,4 +73,5 @@ def tenant_stats(store: TenantStore) -> TenantStats:
         next_due=next_due if next_due and next_due - head.now <= NEVER_DUE else None,
         subscriptions=len(subscriptions),
         enabled=sum(subscription.enabled for subscription in subscriptions),
+        exact=done < MAX_DONE,
     )

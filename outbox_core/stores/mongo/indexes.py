@@ -17,3 +17,6 @@ STATE_INDEX = {
     State.FAILED: "dead",
 }
 OLDEST_DUE = [("not_before", 1)]
+
+COUNT_S = 60
+"""The timeout of an operator's count of many index keys. The usual one suits a single read or write."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+import pymongo
+
 from outbox_core.admin.dead_letters import LetterKind
 from outbox_core.common.ids import TASKS, join_key
 from outbox_core.engine.limits.limiters_mongo import MongoLimiters
@@ -18,7 +20,7 @@ from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.effects.changes import DEAD_EVENTS, NO_DEAD_EVENTS
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
+from outbox_core.stores.mongo.indexes import COUNT_S, LIVE_STATES, STATE_INDEX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -50,17 +52,18 @@ class Operations(EffectCollections):
                 times.append(found["not_before"])
         return min(times, default=None)
 
-    def counts(self) -> Mapping[str, int]:
+    def counts(self, most_done: int | None = None) -> Mapping[str, int]:
         total = {"$count": "rows"}
         by_outcome = {"$group": {"_id": "$outcome", "rows": {"$sum": 1}}}
-        stages: dict[State, Mapping[str, Any]] = {state: total for state in STATE_INDEX if state is not State.DONE}
-        stages[State.DONE] = by_outcome
+        latest: list[Mapping[str, Any]] = [{"$sort": {"done_at": -1}}, {"$limit": most_done}] if most_done else []
+        stages: dict[State, list[Mapping[str, Any]]] = {state: [total] for state in STATE_INDEX}
+        stages[State.DONE] = [*latest, by_outcome]
         counted: Counter[str] = Counter()
         # Without a snapshot, an effect that changes state between commands would be counted twice or missed.
-        with translated(), self._database.client.start_session(snapshot=True) as session:
-            for state, stage in stages.items():
+        with translated(), pymongo.timeout(COUNT_S), self._database.client.start_session(snapshot=True) as session:
+            for state, counting in stages.items():
                 match = {"$match": {"tenant_id": self._tenant, "state": state.value}}
-                for group in self._effects.aggregate([match, stage], hint=STATE_INDEX[state], session=session):
+                for group in self._effects.aggregate([match, *counting], hint=STATE_INDEX[state], session=session):
                     name = f"{state}:{group['_id']}" if state is State.DONE else state.value
                     counted[name] += group["rows"]
         return dict(counted)
