@@ -1,4 +1,4 @@
-"""What commands that change many effects share: a rate, a progress bar and Ctrl-C."""
+"""What commands that read or change many effects share: a rate, a progress bar and Ctrl-C."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ def parse_rate(text: str) -> int:
 
 
 @contextlib.contextmanager
-def progress_bar(label: str, total: Callable[[], int], *, hidden: bool) -> Iterator[Callable[[_Report], None]]:
-    """Show a progress bar if stderr is a terminal, and otherwise a line now and then."""
+def progress_bar(label: str, total: Callable[[], int | None], *, hidden: bool) -> Iterator[Callable[[_Report], None]]:
+    """Show a progress bar if stderr is a terminal, and otherwise a line now and then. The total may be unknown."""
     shown = 0
 
     def show_line(report: _Report) -> None:

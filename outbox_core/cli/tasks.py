@@ -23,14 +23,16 @@ from outbox_core.cli.task_filter import (
     report_unrelayed,
     tenant_option,
 )
+from outbox_core.cli.task_listing import fill_page
 from outbox_core.cli.task_output import print_detail, print_errors, print_summary, print_tasks, print_workflow
 from outbox_core.cli.task_pauses import pause, pause_text, paused, resume, task_pauses
-from outbox_core.common.terminal import say
+from outbox_core.common.terminal import Exit, say
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.relay import backlog_notice, unknown_task_hint
 from outbox_core.operations.tasks.summary import changed_workflows
 
 if TYPE_CHECKING:
+    from outbox_core.operations.tasks.model import TaskPage
     from outbox_core.outbox import Outbox
 
 _MINUTE = timedelta(minutes=1)
@@ -115,7 +117,7 @@ def _minutes(outbox: Outbox, since: str) -> int:
 def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options
     """List tasks with their arguments, the latest change first.
 
-    A search stops within half a second, says how far it looked, and prints the command that continues it.
+    It reads until it has a page. Ctrl-C shows what it has found and the command that continues it, and exits with 1.
 
     \b
     JSON: {"tasks": [{"task_id", "tenant_id", "effect_id", "name", "queue",
@@ -129,17 +131,24 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
     """  # noqa: D301 - click's no-wrap marker
     filters = TaskFilter(**terms)
     with opened() as outbox:
-        page = filters.query(outbox).page(after=after, limit=limit)
-        if not page.tasks:
+        page = fill_page(filters.query(outbox), after, limit, hidden=as_json)
+        found_none = not page.tasks and not page.stopped_early
+        if found_none:
             filters.report_unknown(outbox)
             report_unrelayed(outbox)
-        filters.report_left_out(outbox, with_ended=not page.tasks)
+        filters.report_left_out(outbox, with_ended=found_none)
         workers = outbox.store.workers.all()
     if as_json:
         document = {"tasks": [dataclasses.asdict(task) for task in page.tasks], "next_after": page.next_after or None}
         print_json({**document, "looked": page.looked, "stopped_early": page.stopped_early})
-        return
-    print_tasks(page.tasks, page.now, workers)
+    else:
+        print_tasks(page.tasks, page.now, workers)
+        _say_what_follows(page, filters, limit)
+    if page.stopped_early:
+        click.get_current_context().exit(Exit.REFUSED)
+
+
+def _say_what_follows(page: TaskPage, filters: TaskFilter, limit: int) -> None:
     if any(task.held_at for task in page.tasks):
         say("`outbox tasks show ID` says how to continue a held task")
     if not page.next_after:

@@ -30,6 +30,7 @@ KINDS = {
 """The kinds that each value of the filter `kind` selects."""
 
 _ONLY_OF_CALLS = frozenset({TaskState.SUCCEEDED, TaskState.RAISED, TaskState.SUSPENDED})
+_DONE_STATES = frozenset(state for state, stored in STORED_STATES.items() if State.DONE in stored)
 
 WITH_ERRORS = (TaskState.FAILED, TaskState.RETRYING)
 UNKNOWN_PLACE = "unknown"
@@ -109,12 +110,22 @@ class TaskScan:
     """Whether the index that suits it best is not built yet, so that it reads among all tasks."""
 
     def parts(self) -> list[TaskScan]:
-        """Return a scan of its tasks and one of its other work, because each has indexes of its own."""
+        """Return a scan of its tasks and one of its other work, because each has indexes of its own.
+
+        So have the done tasks of a name.
+        """
         tasks = tuple(kind for kind in self.kinds if kind == TASK)
         others = tuple(kind for kind in self.kinds if kind != TASK)
         if self.step is not None or self.tags or (others == (MATCH,) and not self._may_find_matches()):
             others = ()
-        return [replace(self, kinds=kinds) for kinds in (tasks, others) if kinds]
+        parts = [replace(self, kinds=tasks, states=states) for states in self._states_by_index()] if tasks else []
+        return [*parts, replace(self, kinds=others)] if others else parts
+
+    def _states_by_index(self) -> list[tuple[TaskState, ...]]:
+        done = tuple(state for state in self.states if state in _DONE_STATES)
+        not_done = tuple(state for state in self.states if state not in _DONE_STATES)
+        has_own_index = self.name is not None and self.effect_ids is None and not self.tags
+        return [not_done, done] if has_own_index and done and not_done else [self.states]
 
     def _may_find_matches(self) -> bool:
         has_name = bool(self.subscribed) if self.name is None else self.name in self.subscribed
@@ -131,8 +142,14 @@ class TaskScan:
 
     @property
     def is_by_name(self) -> bool:
-        """Whether it selects by name and leaves out done tasks, which are not indexed by name."""
-        return self.name is not None and not any(State.DONE in STORED_STATES[state] for state in self.states)
+        """Whether it selects by name and leaves out done tasks."""
+        return self.name is not None and _DONE_STATES.isdisjoint(self.states)
+
+    @property
+    def is_done_by_name(self) -> bool:
+        """Whether it selects only the done tasks of a name."""
+        are_done = bool(self.states) and _DONE_STATES.issuperset(self.states)
+        return self.name is not None and self.kinds == (TASK,) and are_done
 
     @property
     def is_by_error(self) -> bool:

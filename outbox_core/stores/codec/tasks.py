@@ -49,6 +49,8 @@ def scan_range(scan: TaskScan) -> dict[str, Any]:
     index = scan_index(scan)
     if index == "by_tag":
         return {**_range(scan), TAGS: scan.tags[0]}
+    if index == "done_by_name":
+        return {**_range(scan), "bot_id": scan.name}
     return _in_workflows(_range(scan)) if index == "tasks_in_workflows" else _range(scan)
 
 
@@ -86,6 +88,8 @@ def scan_index(scan: TaskScan, *, by_error: bool = False) -> str:
         return f"{name}_by_error"
     if scan.tags and not scan.index_pending:
         return "by_tag"
+    if scan.is_done_by_name and not scan.index_pending:
+        return "done_by_name"
     return "tasks_in_workflows" if scan.workflows else name
 
 

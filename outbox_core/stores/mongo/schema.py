@@ -728,6 +728,20 @@ _OUTPUT = (
     ),
 )
 
+_NAMES = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # The done tasks of one name. A task has no key in it until it is done.
+            _index(
+                "done_by_name",
+                *("bot_id", "updated_at", "_id", "state", "kind"),
+                partialFilterExpression={"kind": TASK, "state": State.DONE.value},
+            ),
+        ),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -775,6 +789,8 @@ STEPS = (
     SchemaStep(number=31, name="tags", collections=_TAGS, needed=False),
     # Until this is applied, the first page creates the collection, and the sweep reads all of it.
     SchemaStep(number=32, name="output", collections=_OUTPUT, needed=False),
+    # Until this is applied, the done tasks of a name are found among all done tasks.
+    SchemaStep(number=33, name="names", collections=_NAMES, needed=False),
 )
 
 

@@ -7,6 +7,8 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import pymongo
+
 from outbox_core.common.ids import TASKS, is_id, join_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.effect import PROJECTION, TASK
@@ -28,7 +30,7 @@ from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import ids_of, raw, readable
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import STATE_INDEX
+from outbox_core.stores.mongo.indexes import COUNT_S, STATE_INDEX
 from outbox_core.stores.mongo.launches import read_recent_launches
 from outbox_core.stores.mongo.matches import MongoMatches
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, Stretch, TaskPosition
@@ -118,7 +120,8 @@ class MongoSearch:
         def count(part: TaskScan) -> int:
             return self._database[EFFECTS].count_documents(scan_filter(part), hint=scan_index(part))
 
-        return sum(_with_best_index(part, count) for part in scan.parts())
+        with pymongo.timeout(COUNT_S):
+            return sum(_with_best_index(part, count) for part in scan.parts())
 
     def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[StoredEffect]:
         query = {**scan_filter(replace(scan, kinds=(TASK,))), "event_id": task_id}
@@ -149,7 +152,7 @@ class MongoSearch:
 
     def _by_error(self, part: TaskScan, *stages: Any) -> list[dict[str, Any]]:  # noqa: ANN401 - of a pipeline
         index = scan_index(part, by_error=True)
-        with translated():
+        with translated(), pymongo.timeout(COUNT_S):
             return list(self._database[EFFECTS].aggregate(list(stages), hint=index, batchSize=_MAX_ERROR_GROUPS))
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:

@@ -164,6 +164,7 @@ def test_indexes_of_active_work_exclude_finished_work(databases: Databases) -> N
         "named": 0,
         "keyed": 0,
         "by_tag": 0,
+        "done_by_name": 0,
         "parked": 0,
         "built_in": 0,
         "deadlines": 0,

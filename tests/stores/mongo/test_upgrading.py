@@ -77,6 +77,7 @@ def test_workers_wait_for_every_unique_index():
         "deadlines",
         "keys",
         "tags",
+        "names",
         "output",
     }
 
