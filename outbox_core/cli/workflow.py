@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import textwrap
+from collections import defaultdict
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.terminal import printable
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.workflow import Node, WorkflowView
 
@@ -19,16 +24,50 @@ _MAX_DETAIL_LINES = 3
 
 def workflow_lines(view: WorkflowView, asked_id: str) -> list[str]:
     """Return one line for each node, and its remarks below it. Only an id or a command exceeds 80 columns."""
-    lines = [line for node in view.nodes for line in _node_lines(node, asked_id)]
+    nodes = _with_turns_folded(view.nodes, asked_id)
+    lines = [line for node in nodes for line in _node_lines(node, asked_id)]
+    if len(nodes) < len(view.nodes):
+        lines.append("To see the tasks of a turn, run `outbox tasks show` with its id.")
     if view.more or not view.exact:
         lines.append(f"{'' if view.exact else 'At least '}{view.more:,} more not shown.")
     return lines
+
+
+def _with_turns_folded(nodes: Sequence[Node], asked_id: str) -> list[Node]:
+    """Replace the calls of each turn of a loop by one node, if they have all succeeded and none was asked for."""
+    first_calls: dict[str, Node] = {}  # For each node in a loop, the first call of its outermost turn.
+    turns: defaultdict[str, list[Node]] = defaultdict(list)
+    first = None
+    for node in nodes:
+        if node.parent in first_calls:
+            first_calls[node.id] = first_calls[node.parent]
+        elif node.turn:
+            if first is None or (first.parent, first.turn) != (node.parent, node.turn):
+                first = node
+            first_calls[node.id] = first
+        if node.id in first_calls:
+            turns[first_calls[node.id].id].append(node)
+    shown = {node.id: node for node in nodes}
+    for turn in turns.values():
+        if all(node.state == TaskState.SUCCEEDED and node.id != asked_id for node in turn):
+            shown[turn[0].id] = _turn_node(turn)
+            for node in turn[1:]:
+                del shown[node.id]
+    return list(shown.values())
+
+
+def _turn_node(turn: Sequence[Node]) -> Node:
+    first = turn[0]
+    tasks = sum(sum(node.counts.values()) for node in turn if node.parent == first.parent)
+    return replace(first, name=f"turn {first.turn} ({tasks:,} {'task' if tasks == 1 else 'tasks'})", step="", note="")
 
 
 def _node_lines(node: Node, asked_id: str) -> list[str]:
     indent = "  " * min(node.depth, _MAX_DEPTH)
     margin = " " * _STATE_WIDTH + indent + "  "
     name = _one_line(f"{node.step} (step.call)" if node.step else node.name) or "(unknown)"
+    if node.step and node.turn:
+        name = f"turn {node.turn}: {name}"
     if node.undo_of:
         name = _one_line(f"undo of {node.undo_of!r}: {node.name}")
     shown_id = _one_line(node.id) if node.has_id else "(no id yet)"

@@ -167,6 +167,73 @@ def test_links_and_error_links(shop, frozen):
     assert sorted(same_from_every_id(shop, result.id)) == ["  errback succeeded", "  total never", "value failed !"]
 
 
+def links_of(shop, any_id):
+    nodes = shop.app.outbox.workflow(any_id).nodes
+    return [(node.role, node.task.arguments if node.task else node.state) for node in nodes if node.role]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_links_are_told_from_other_calls_of_the_same_task(shop, fails):
+    def call(task):
+        task.step.call("call", shop.value.si("called"))
+        task.step.run("send", lambda: shop.value.delay("sent").id)
+        task.step.run("end", shop._value, task, "end")
+
+    shop.broken.update(["end"] * fails)
+    links = [shop.value.si("first"), shop.value.si("second")]
+    result = shop._task("caller", call).apply_async(link=links, link_error=shop.value.si("error"))
+    shop.work()
+    expected = [("link", '"first"'), ("link", '"second"')]
+    if fails:
+        expected = [("link", "never"), ("link", "never"), ("error link", '"error"')]
+    assert sorted(links_of(shop, result.id)) == sorted(expected)
+    nodes = shop.app.outbox.workflow(result.id).nodes
+    assert nodes[-1].role == expected[-1][0]
+    assert [node.depth for node in nodes if node.task and node.task.arguments == '"called"'] == [2]
+
+
+def test_the_next_step_of_a_chain_is_not_taken_for_a_link(shop):
+    first = shop.value.si("first").set(link=[shop.value.si("link")], link_error=[shop.value.si("error")])
+    result = (first | shop.value.si("next")).delay()
+    shop.work()
+    assert links_of(shop, result.id) == [("link", '"link"')]
+
+
+def test_a_retried_task_keeps_the_error_link_that_has_run(shop):
+    shop.broken.add("bad")
+    result = shop.value.apply_async(("bad",), link=shop.value.si("link"), link_error=shop.value.si("error"))
+    shop.work()
+    shop.broken.clear()
+    shop.app.outbox.replay_letters(shop.effect_id(result.id), **OPERATOR)
+    shop.work()
+    assert links_of(shop, result.id) == [("link", '"link"'), ("error link", '"error"')]
+
+
+def test_a_link_that_is_a_chord_is_below_its_task(shop):
+    result = shop.value.apply_async((1,), link=chord([shop.value.si(2), shop.value.si(3)], shop.total.s()))
+    shop.work()
+    members = ["    value succeeded"] * 2
+    assert tree(shop, result.id) == ["value succeeded", "  chord succeeded", *members, "  total succeeded"]
+
+
+def test_the_text_has_one_line_for_each_turn_that_has_succeeded(shop):
+    def loop(task):
+        for turn in range(1, 6):
+            task.step.run("model", int)
+            task.step.call("tools", group(shop.value.s(turn), shop.value.s(0)))
+
+    def text(any_id):
+        return "\n".join(workflow_lines(shop.app.outbox.workflow(any_id), any_id))
+
+    shop.broken.add(5)
+    result = shop._task("agent", loop).delay()
+    shop.work()
+    folded = dict(re.findall(r"succeeded +turn (\d) \(2 tasks\) +(\S+)", text(result.id)))
+    assert (list(folded), text(result.id).count(" value ")) == (["1", "2", "3", "4"], 2)
+    assert "turn 5: tools #5" in text(result.id)
+    assert text(folded["2"]).count(" value ") == 4
+
+
 def test_a_replacement_takes_the_place_of_its_task(shop):
     shop.broken.add("bad")
     become = shop.become.si(shop.value.si("bad") | shop.total.s())

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import StepKind
+from outbox_core.operations.tasks.workflow.turns import turn_numbers
 from outbox_core.tasks.display import one_line
 
 if TYPE_CHECKING:
@@ -47,6 +48,8 @@ def _name_chords(caller: StoredEffect, chords: Mapping[str, Item], records: Reco
     calls = [step for step in steps if step.kind == StepKind.CALL and not _is_empty(step)]
     chord_ids = {call.chord_id for call in calls}
     starts = records.read_starts([one for one in chords if one not in chord_ids]) if "" in chord_ids else {}
+    labels = [label_of(step) for step in steps]
+    turns = dict(zip(labels, turn_numbers(labels), strict=True))
     for number, call in enumerate(calls, 1):
         chord_id = call.chord_id or _started_by(call, calls, starts)
         starts.pop(chord_id, None)
@@ -54,6 +57,7 @@ def _name_chords(caller: StoredEffect, chords: Mapping[str, Item], records: Reco
         if chord and not chord.step:
             chord.step = label_of(call)
             chord.call_number = number
+            chord.turn = turns[chord.step]
 
 
 def label_of(step: StepEntry) -> str:

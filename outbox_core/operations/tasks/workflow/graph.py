@@ -11,7 +11,7 @@ from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.workflows.chords import ChordState, end_task_id
 from outbox_core.operations.tasks.workflow.model import MAX_NODES, NOT_STORED
-from outbox_core.tasks.canvas.plans import endings, id_in, inside, listed, options_of
+from outbox_core.tasks.canvas.plans import endings, follow_ons, id_in, inside, listed, options_of, unfold
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 LINK = "link"
 ERROR_LINK = "error link"
 _RESUME = "outbox.resume"
+_FAILED = (TaskState.FAILED, TaskState.RAISED)
 
 
 @dataclass(slots=True, eq=False)
@@ -74,6 +75,9 @@ class Item:
     call_number: int = 0
     """The place of that step among its task's calls, from 1."""
 
+    turn: int = 0
+    """The turn of its task's loop in which that step is, from 1."""
+
     undo_of: str = ""
     """The step whose work it undoes, if it is an undo."""
 
@@ -88,6 +92,8 @@ class Graph:
         self.items: dict[str, Item] = {}
         self._records = records
         self._followers: dict[str, list[Item]] = {}
+        self._links: set[Item] = set()
+        """The stored items that have been matched with a link."""
         self._chord_of = {one: chord_id for chord_id, members in records.members.items() for one in members}
 
     def item(self, item_id: str) -> Item:
@@ -150,29 +156,45 @@ class Graph:
         """Add what follows an item, and return the id at which its chain ends."""
         for name, role in (("link", LINK), ("link_error", ERROR_LINK)):
             for signature in listed(options.get(name)):
-                self._add_link(item, signature, role)
+                self._add_link(item, signature, role, options)
         last = item.id
         for signature in listed(options.get("chain"))[::-1]:
             last = self._add(signature, last, item.group)
         return last
 
-    def _add_link(self, item: Item, signature: Signature, role: str) -> None:
+    def _add_link(self, item: Item, signature: Signature, role: str, plan: Mapping[str, Any]) -> None:
         first = signature
         while steps := inside(first, "tasks", "header"):
             first = steps[0]
         if not id_in(options_of(first)):
-            called = [one for one in self._followers.get(item.id, ()) if one.name == first.get("task")]
-            if called and item.state in {TaskState.SUCCEEDED, TaskState.FAILED, TaskState.RAISED}:
-                called[0].role = role
-                called[0].after = item.id
+            if called := self._called_as_link(item, stored_text(first, "task"), role, plan):
+                self._links.add(called)
+                called.role = role
+                called.after = item.id
                 if signature.get("subtask_type") is None:  # Celery calls error links as a group.
-                    called[0].group = ""
+                    called.group = ""
                 return
-            if item.state == TaskState.SUCCEEDED or (
-                role == ERROR_LINK and item.state in {NOT_STORED, TaskState.FAILED, TaskState.RAISED}
-            ):
+            if item.state == TaskState.SUCCEEDED or (role == ERROR_LINK and item.state in {NOT_STORED, *_FAILED}):
                 return
         self._add(signature, item.id, "", role)
+
+    def _called_as_link(self, item: Item, name: str, role: str, plan: Mapping[str, Any]) -> Item | None:
+        """Return the stored task or chord that a link without an id has become, if it was called.
+
+        The name alone does not tell, because the item's steps, its chain and its other links may use the same task.
+        """
+        if item.state not in {TaskState.SUCCEEDED, *_FAILED}:
+            return None
+        planned = {id_in(options_of(signature)) for signature in unfold(follow_ons(plan))}
+        for task in self._followers.get(item.id, ()):
+            if task.name != name or task.id in planned:
+                continue
+            called = self.items.get(self._chord_of.get(task.id, ""), task)
+            follows_item = called.after == item.id or not called.placed  # An earlier release stored no places.
+            follows_error = called.role == ERROR_LINK or item.state in _FAILED
+            if follows_item and follows_error == (role == ERROR_LINK) and called not in self._links:
+                return called
+        return None
 
     def _add(self, signature: Signature, after: str, group: str, role: str = "", position: int = 0) -> str:
         """Add a signature, and return the id at which it ends."""

@@ -30,6 +30,7 @@ BY_URGENCY = (
 """A group has the first of these states that one of its members has."""
 
 MAX_NODES = 200
+MAX_TURNS = 50
 
 GONE = ("expired or ordinary", "not read")
 """The notes of a task that has run and whose document was not found, in an exact view and in any other."""
@@ -52,8 +53,10 @@ class Node:
     The chord of a `step.call` has that step's label as its `name` and its `step`. It is named "step.call" if the step
     is no longer stored. `counts` has the number of a group's members in each state or, for a task, that of the tasks
     which it has called without waiting for them. If it `is_folded`, the view has only a few of them.
+    If the step is in a loop, `turn` counts the passes through it from 1.
 
-    A task's undos are the last nodes below it, in the order in which they run. `undo_of` is the step that each undoes.
+    A task's undos follow its calls, in the order in which they run. `undo_of` is the step that each undoes.
+    Its links come after those, and its error links last. Their `role` is "link" or "error link".
     """
 
     id: str
@@ -72,6 +75,8 @@ class Node:
     counts: Mapping[str, int] = field(default_factory=dict, hash=False)
     is_folded: bool = False
     undo_of: str = ""
+    role: str = ""
+    turn: int = 0
 
     @property
     def on_time(self) -> bool:

@@ -60,6 +60,8 @@ class _Outline:
             members.sort(key=attrgetter("position"))
         for called in self._called.values():
             called.sort(key=attrgetter("call_number"))
+        for followers in self._followers.values():
+            followers.sort(key=lambda one: one.role == ERROR_LINK)
         self._mark_passed()
 
     def _is_head(self, item: Item) -> bool:
@@ -188,7 +190,7 @@ class _Outline:
         """Return whether the workflow waits for a stored task that has not succeeded, or has raised Ignore."""
         if item.state == TaskState.SUSPENDED and self._has_unfinished_call(item):
             return False  # It waits for the tasks of that call instead.
-        has_followers = item in self._followers
+        has_followers = any(one.role != ERROR_LINK for one in self._followers.get(item, ()))
         is_last = not has_followers and item.id not in self._records.reports
         if is_last and item.ignored:
             return False

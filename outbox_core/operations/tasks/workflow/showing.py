@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.ids import is_built_in
 from outbox_core.operations.tasks.model import StoredTask, stored_task
 from outbox_core.operations.tasks.workflow.calls import name_calls
-from outbox_core.operations.tasks.workflow.model import MAX_NODES, NEVER, NOT_STORED, ORDINARY, Node, WorkflowView
+from outbox_core.operations.tasks.workflow.model import (
+    MAX_NODES,
+    MAX_TURNS,
+    NEVER,
+    NOT_STORED,
+    ORDINARY,
+    Node,
+    WorkflowView,
+)
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.states import TaskState
 
@@ -127,6 +135,8 @@ def _node(item: Item, links: _Links, earlier: dict[Item, Node], task: StoredTask
         counts=item.counts,
         is_folded=item.is_folded,
         undo_of=item.undo_of,
+        role=item.role if item.before else "",
+        turn=item.turn,
     )
 
 
@@ -148,7 +158,8 @@ def _choose(items: list[Item], asked_id: str) -> set[Item]:
     """Keep the asked id, both ends, and what has not succeeded, each with the groups that it is in."""
     asked = [item for item in items if asked_id in (item.id, item.alias)]
     chosen: set[Item] = set()
-    for item in (*asked, *_top_level_sample(items), *_unfinished(items), *_last_calls(items), *_sample_of_rest(items)):
+    urgent = (*asked, *_top_level_sample(items), *_unfinished(items), *_last_calls(items))
+    for item in (*urgent, *_sample_of_rest(items), *_last_turns(items, asked)):
         path = _with_ancestors(item, chosen)
         if len(chosen) + len(path) > MAX_NODES:
             break
@@ -173,6 +184,13 @@ def _last_calls(items: list[Item]) -> list[Item]:
     """Return the last chords that tasks have started, each with its first member."""
     chords = [item for item in items if item.kind == "chord" and item.parent]
     return [one for chord in chords[-_MAX_CALLS:] for one in (chord, *islice(chord.members, 1))]
+
+
+def _last_turns(items: list[Item], asked: list[Item]) -> list[Item]:
+    """Return the last chords of loops, and then their members. Those of the asked chord and the latest come first."""
+    chords = [item for item in items if item.turn][-MAX_TURNS:]
+    opened = [*(item for item in asked if item.turn), *reversed(chords)]
+    return [*chords, *(member for chord in opened for member in chord.members)]
 
 
 def _sample_of_rest(items: list[Item]) -> list[Item]:
