@@ -30,6 +30,7 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT, TASK
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError, UnreachableError
 from outbox_core.flower import display
+from outbox_core.flower.tag_filter import tags_in
 from outbox_core.operations.doctor import uses_events
 from outbox_core.stores.mongo.errors import has_timed_out
 from outbox_core.stores.mongo.features import INDEX_PENDING, lacks_index
@@ -53,6 +54,8 @@ _DETAILS = frozenset(
     }
 )  # fmt: skip
 """The pages whose `tenant` is that of one item. They keep the tenant filter in the parameter `scope`."""
+
+_NOT_FILTERS = frozenset({"after", "after_schedule", "hours", "id", "looked", "scope", "shown"})
 
 _MENU_WAIT_S = 3
 _WAIT_S = 0.5
@@ -367,6 +370,8 @@ class Page(BaseHandler):
         """Select tasks by a page's parameters, in which the default queue has its name."""
         terms = dict(filters)
         task_ids = [terms.pop("id")] if "id" in terms else terms.pop("row", "").split()
+        terms["tags"] = tags_in(terms.pop("tag", ""))
+        terms["top"] = bool(terms.get("top"))
         # The outbox knows that name only after a worker has reported it, or a call has been stored under it.
         if terms.get("queue") == self.queue_name("") and not self.outbox.store.workers.default_queues():
             terms["queue"] = ""
@@ -374,7 +379,14 @@ class Page(BaseHandler):
 
     def given(self, name: str) -> str:
         """Return a parameter, or "". Flower's `get_argument` would escape it."""
+        if name == "tag":  # Each of several narrows the selection, so none may be dropped.
+            return " ".join(RequestHandler.get_arguments(self, name)).strip()
         return str(RequestHandler.get_argument(self, name, ""))
+
+    def active_filters(self) -> list[tuple[str, str]]:
+        """Return the names and values of the parameters that narrow a list."""
+        names = [name for name in self.request.query_arguments if name not in _NOT_FILTERS]
+        return [(name, self.given(name)) for name in names if self.given(name)]
 
     def number(self, name: str, default: int) -> int:
         """Return a parameter that is a whole number."""

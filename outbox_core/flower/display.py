@@ -13,6 +13,7 @@ from tornado.escape import xhtml_escape
 from outbox_core.common.ids import effect_label as effect_label  # noqa: PLC0414 - for the templates
 from outbox_core.common.redaction import redact, redact_value
 from outbox_core.common.terminal import printable
+from outbox_core.flower.tag_filter import tags_text as tags_text  # noqa: PLC0414 - for the templates
 from outbox_core.operations.deliveries import endpoint_of as endpoint_of  # noqa: PLC0414 - for the templates
 from outbox_core.operations.explain.history import run_end as run_end  # noqa: PLC0414 - for the templates
 from outbox_core.operations.explain.history import span
@@ -47,6 +48,11 @@ def short(value: object, limit: int = 160) -> str:
     """Cut text after redacting it, because a cut secret is not recognized."""
     text = redact(str(value or "")).encode(errors="backslashreplace").decode()
     return text if len(text) <= limit else text[: limit - 1] + "…"
+
+
+def has_secret(text: str) -> bool:
+    """Return whether a part of the text is masked when it is shown."""
+    return redact(text) != text
 
 
 def payload(value: object) -> str:

@@ -5,14 +5,17 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import TASKS, is_event_id, split_key
+from outbox_core.common.ids import TASKS, is_built_in, is_event_id, join_key, split_key
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.workers import current_workers, node_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.flower.alarms import alarm_links
 from outbox_core.flower.base import ROWS, Page
 from outbox_core.flower.display import COUNTED
+from outbox_core.flower.listing import read_listing
+from outbox_core.flower.tag_filter import tags_in
 from outbox_core.flower.workflow_pages import folded_workflow, tree_variables
 from outbox_core.operations.explain.obstacles import Fault
 from outbox_core.operations.relay import backlog_notice, needs_attention, unknown_task_hint
@@ -25,13 +28,15 @@ from outbox_core.telemetry.task_runs import By, RecentRuns, Series
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from datetime import datetime
 
     from outbox_core.engine.model.workers import Worker
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
+    from outbox_core.operations.tasks.workflow.listing import ListedWorkflow, WorkflowPage
 
-_ERROR_FILTERS = ("tenant", "name", "queue", "since", "error", "error_at", "kind", "subscription", "event")
+_ERROR_FILTERS = (
+    "tenant", "name", "queue", "since", "error", "error_at", "kind", "subscription", "event", "tag", "top",
+)  # fmt: skip
 TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search", "step", "row")
 _COLUMNS = (*COUNTED, "runs", "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
 _UNFINISHED = set(COUNTED) - {TaskState.FAILED}
@@ -110,6 +115,7 @@ class SummaryPage(_TaskViewPage):
         warned = {(Alarm.UNCONSUMED_QUEUE, self.queue_name(queue.key)) for queue in unserved}
         conditions = overview.conditions if overview else ()
         backlog = self.count("relay", self.outbox.relay_backlog)
+        names = {*self.capp.tasks, *(row.key for row in summary.by_name)}
         return {
             "summary": summary,
             "tables": {by: self._sorted(getattr(summary, f"by_{by}")) for by in ("name", "queue", "tenant")},
@@ -124,6 +130,7 @@ class SummaryPage(_TaskViewPage):
             "relay": backlog and backlog_notice(backlog, self.outbox.store.write_probe),
             "relay_warns": backlog and needs_attention(backlog),
             "alarms": [one for one in conditions if (one.alarm, one.subject) not in warned],
+            "links_of_alarm": partial(alarm_links, self, task_names=names),
             "refresh": self.auto_refresh,
         }
 
@@ -141,28 +148,32 @@ class TasksPage(_TaskViewPage):
 
     def _variables(self) -> dict[str, Any]:
         filters = self.filters(*TASK_FILTERS)
-        page = self.find_tasks({"kind": self.listed_kind, **filters}).page(after=self.given("after"), limit=ROWS)
+        query = self.find_tasks({"kind": self.listed_kind, **filters})
+        listing = read_listing(self, query.page, lambda page: {task.effect_id: task for task in page.tasks})
+        tasks = listing.rows.values()
+        is_empty = not listing.shown
         search = self.given("search")
-        is_id = is_event_id(search) and not self.given("after") and self._is_task_id(search, thorough=not page.tasks)
-        if is_id and filters.keys() <= {"search", "tenant"} and all(task.task_id == search for task in page.tasks):
+        is_id = is_event_id(search) and not self.given("after") and self._is_task_id(search, thorough=not tasks)
+        if is_id and filters.keys() <= {"search", "tenant"} and all(task.task_id == search for task in tasks):
             return {"redirect": self.link("task", id=search, **self.filters("tenant"))}
         self.read_workers()
         summary = self.summary()
         names = {row.key for row in summary.by_name} if summary else set()
         return {
             "filters": filters,
-            "page": page,
+            "listing": listing,
             "is_id": is_id,
-            "runs": self._runs(filters["name"], page.now) if "name" in filters else None,
+            "runs": self._runs(filters["name"]) if "name" in filters else None,
             "counts": self._counts(summary, filters),
             "names": sorted(names),
             "queues": sorted(self.queue_name(row.key) for row in summary.by_queue) if summary else [],
-            "suggestions": [] if page.tasks else self._suggestions(names),
-            "unknown": [] if page.tasks else self.unknown(filters),
-            "refresh": 0 if search or self.given("after") else self.auto_refresh,
+            "suggestions": self._suggestions(names) if is_empty else [],
+            "unknown": self.unknown(filters) if is_empty else [],
+            "refresh": 0 if search or listing.is_costly or self.given("after") else self.auto_refresh,
         }
 
-    def _runs(self, name: str, now: datetime) -> RecentRuns | None:
+    def _runs(self, name: str) -> RecentRuns | None:
+        now = self.outbox.store.maintenance.estimated_now()
         recent = self.count(("runs", self.hours), partial(self.outbox.store.metrics.recent_runs, now, 60 * self.hours))
         return recent.get(Series(By.NAME, name)) or recent.get(Series(By.BOT, name)) if recent else None
 
@@ -234,13 +245,25 @@ class ErrorsPage(_TaskViewPage):
 
 
 class WorkflowsPage(_TaskViewPage):
-    """The canvases and the tasks with steps."""
+    """The canvases and the tasks with steps, each under the call that began it."""
 
     template = section = "workflows"
 
     def _variables(self) -> dict[str, Any]:
-        page = self.outbox.find_workflows(**self.filters("state", "tenant"), after=self.given("after"), limit=ROWS)
-        return {"page": page, "refresh": 0 if self.given("after") else self.auto_refresh}
+        terms = self.filters("state", "tenant", "name")
+        read = partial(self.outbox.find_workflows, **terms, tags=tags_in(self.given("tag")))
+        listing = read_listing(self, read, _by_root)
+        durable = [name for name, task in self.capp.tasks.items() if is_durable(task)]
+        return {
+            "listing": listing,
+            "filters": terms | self.filters("tag"),
+            "names": sorted(name for name in durable if not is_built_in(name)),
+            "refresh": 0 if listing.is_costly or self.given("after") else self.auto_refresh,
+        }
+
+
+def _by_root(page: WorkflowPage) -> dict[str, ListedWorkflow]:
+    return {join_key(workflow.task.tenant_id, workflow.root_id): workflow for workflow in page.workflows}
 
 
 class TaskDetailPage(_TaskViewPage):

@@ -37,6 +37,8 @@ class Timeline:
         end = step.ended or self.start + self.length
         if step.state == "failed" or step.error:
             kind = "failed"
+        elif step.state in {"running", "waiting"}:
+            kind = "running" if step.state == "running" else "wait"
         else:
             kind = "wait" if step.kind in {"sleep", "wait_for", "call"} else "succeeded"
         return [self._bar(kind, step.began or end, end)]

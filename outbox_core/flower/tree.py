@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from heapq import merge
 from operator import itemgetter
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 from outbox_core.engine.model.order import EPOCH
+from outbox_core.flower.turn_rows import Turn, with_turns
 from outbox_core.operations.tasks.workflow import Node
+from outbox_core.operations.tasks.workflow.model import MAX_TURNS
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -29,8 +33,9 @@ _MAX_INNER_STEPS = 5
 class Row:
     """A row of the tree, which the template `outbox_workflow.html` shows according to its `kind`.
 
-    A "node" is a task, group or chord, and a "step" has the `node` of its chord if it is a call. An "action" is an
-    operator's. "earlier" stands for the `count` first steps of a node, and "folded" for its members that are left out.
+    A "node" is a task, group or chord. A "step" that is a call has the `node` of its chord, and `count` rows for its
+    members. A "turn" has a `step` that sums up one pass through a loop. An "action" is an operator's. "earlier" stands
+    for the `count` first steps of a node, and "folded" for its members that are left out.
     """
 
     kind: str
@@ -41,6 +46,9 @@ class Row:
     count: int = 0
     is_explained: bool = False
     """Whether a step below a task shows its error or its wait."""
+    fold_id: str = ""
+    """The same for the row of a turn and the rows that it opens to."""
+    is_open: bool = False
 
 
 def lone_node(task: StoredTask) -> Node:
@@ -64,6 +72,19 @@ def _explains(steps: Sequence[Step], task: StoredTask) -> bool:
     return any(step.error and (step.label == task.error_step or step.error == task.error) for step in steps)
 
 
+def _steps_in(part: Step | Turn) -> Sequence[Step]:
+    return part.steps if isinstance(part, Turn) else (part,)
+
+
+def _is_open(part: Step | Turn) -> bool:
+    return not part.is_settled if isinstance(part, Turn) else part.state in _OPEN
+
+
+def _start(part: Step | Turn) -> datetime:
+    first = _steps_in(part)[0]
+    return first.began or first.ended or EPOCH
+
+
 class Tree:
     """`steps` and `actions` are by task id. With `all_steps`, no step of the task `asked_id` is left out."""
 
@@ -81,21 +102,27 @@ class Tree:
         self._asked_id = asked_id
         self._all_steps = all_steps
         self._children: defaultdict[str, list[Node]] = defaultdict(list)
+        self._links: defaultdict[str, list[Node]] = defaultdict(list)
+        """The links of each node, with the later steps of those that are chains."""
         for node in nodes:
-            self._children[node.parent].append(node)
+            is_linked = node.parent and (node.role or self._links[node.parent])
+            (self._links if is_linked else self._children)[node.parent].append(node)
 
     def rows(self) -> list[Row]:
         """Return the rows in display order."""
-        return [row for root in self._children[""] for row in self._node_rows(root, 0)]
+        return self._rows_of(self._children[""], 0)
 
     def _node_rows(self, node: Node, depth: int) -> list[Row]:
         inner = self._task_rows(node, depth + 1) if node.kind == "task" else self._member_rows(node, depth + 1)
         is_explained = _explains(self._steps.get(node.id, ()), node.task) if node.task else False
-        return [Row(kind="node", depth=depth, node=node, is_explained=is_explained), *inner]
+        links = self._rows_of(self._links[node.id], depth + 1)
+        return [Row(kind="node", depth=depth, node=node, is_explained=is_explained), *inner, *links]
 
     def _member_rows(self, group: Node, depth: int) -> list[Row]:
-        rows = [row for member in self._children[group.id] for row in self._node_rows(member, depth)]
-        return [*rows, *self._folded_rows(group, depth)]
+        return [*self._rows_of(self._children[group.id], depth), *self._folded_rows(group, depth)]
+
+    def _rows_of(self, nodes: Sequence[Node], depth: int) -> list[Row]:
+        return [row for node in nodes for row in self._node_rows(node, depth)]
 
     def _folded_rows(self, node: Node, depth: int) -> list[Row]:
         return [Row(kind="folded", depth=depth, node=node, count=sum(node.counts.values()))] if node.is_folded else []
@@ -108,36 +135,54 @@ class Tree:
         others = [child for child in self._children[task.id] if calls.get(child.step) is not child]
         undos = [child for child in others if child.undo_of]
         others = [child for child in others if not child.undo_of]
-        shown = self._shown_steps(task, steps, calls)
-        left_out = len(steps) - len(shown)
+        shown = self._shown_parts(task, steps, calls)
+        left_out = len(steps) - sum(len(_steps_in(part)) for part in shown)
         rows = [Row(kind="earlier", depth=depth, node=task, count=left_out)] if left_out else []
-        step_rows = [(step.began or step.ended or EPOCH, self._step_rows(step, calls, depth)) for step in shown]
+        step_rows = [(_start(part), self._part_rows(task, part, calls, depth)) for part in shown]
         action_rows = [
             (action.at or EPOCH, [Row(kind="action", depth=depth, action=action)])
             for action in self._actions.get(task.id, ())
         ]
         for _time, some in merge(step_rows, self._called_rows(others, depth), action_rows, key=itemgetter(0)):
             rows += some
-        undo_rows = [row for undo in undos for row in self._node_rows(undo, depth)]
-        return [*rows, *self._folded_rows(task, depth), *undo_rows]
+        return [*rows, *self._folded_rows(task, depth), *self._rows_of(undos, depth)]
 
-    def _shown_steps(self, task: Node, steps: Sequence[Step], calls: Mapping[str, Node]) -> list[Step]:
-        """Return the last steps, and the earlier ones that are open or lead to the task that the page is about."""
+    def _shown_parts(self, task: Node, steps: Sequence[Step], calls: Mapping[str, Node]) -> list[Step | Turn]:
+        """Return the last steps and turns, and the earlier ones that are open or lead to the page's own task."""
         is_asked = task.id == self._asked_id
+        parts: list[Step | Turn] = list(steps)
+        limit = _MAX_INNER_STEPS
+        if is_asked or not task.parent:
+            parts = with_turns(steps, is_running=task.state == TaskState.RUNNING)
+            limit = _MAX_STEPS + min(MAX_TURNS, sum(isinstance(part, Turn) for part in parts))
         if is_asked and self._all_steps:
-            return list(steps)
-        limit = _MAX_STEPS if is_asked or not task.parent else _MAX_INNER_STEPS
-        leading = {label for label, call in calls.items() if self._contains_asked(call)}
-        earlier = [step for step in steps[:-limit] if step.state in _OPEN or step.label in leading]
-        return [*earlier[:limit], *steps[-limit:]]
+            return parts
+        earlier = [part for part in parts[:-limit] if _is_open(part) or self._leads_to_asked(part, calls)]
+        return [*earlier[:limit], *parts[-limit:]]
+
+    def _leads_to_asked(self, part: Step | Turn, calls: Mapping[str, Node]) -> bool:
+        return any(self._contains_asked(calls[step.label]) for step in _steps_in(part) if step.label in calls)
 
     def _contains_asked(self, node: Node) -> bool:
-        return node.id == self._asked_id or any(map(self._contains_asked, self._children[node.id]))
+        below = (*self._children[node.id], *self._links[node.id])
+        return node.id == self._asked_id or any(map(self._contains_asked, below))
+
+    def _part_rows(self, task: Node, part: Step | Turn, calls: Mapping[str, Node], depth: int) -> list[Row]:
+        if not isinstance(part, Turn):
+            return self._step_rows(part, calls, depth)
+        is_open = not part.is_settled or self._leads_to_asked(part, calls)
+        steps = [row for step in part.steps for row in self._step_rows(step, calls, depth + 1)]
+        rows = [Row(kind="turn", depth=depth, step=part.summary, is_open=is_open), *steps]
+        if any(row.fold_id for row in steps):  # It has the turns of the page's own task, and folds cannot be nested.
+            return rows
+        fold_id = f"turn-{crc32(repr((task.id, part.steps[0].label)).encode())}"
+        return [replace(row, fold_id=fold_id) for row in rows]
 
     def _step_rows(self, step: Step, calls: Mapping[str, Node], depth: int) -> list[Row]:
         call = calls.get(step.label)
         members = self._member_rows(call, depth + 1) if call else []
-        return [Row(kind="step", depth=depth, step=step, node=call), *members]
+        links = self._rows_of(self._links[call.id], depth + 1) if call else []
+        return [Row(kind="step", depth=depth, step=step, node=call, count=len(members)), *members, *links]
 
     def _called_rows(self, nodes: Sequence[Node], depth: int) -> Iterator[tuple[datetime, list[Row]]]:
         """Yield the rows of each node with the time of its call. A chain's later steps keep that of its first."""

@@ -58,6 +58,20 @@ class Documents:
 
         return code
 
+    def looping(self, turns, *, waits_in=(), tools=2):
+        """Return an agent's loop. Each turn asks a model, may wait for an approval, and calls tools in parallel."""
+
+        def code(step):
+            step.run("load", dict, messages=3)
+            for turn in range(1, turns + 1):
+                step.run("model", self.work, f"thought {turn}")
+                if turn in waits_in:
+                    step.wait_for("approval")
+                step.call("tools", group(self.translate.s(f"{turn}.{tool}") for tool in range(tools)))
+            step.run("answer", self.work, "answer")
+
+        return code
+
     def reviewing(self, step):
         step.run("ask", self.work, "ask")
         if step.wait_for("review"):

@@ -176,7 +176,7 @@ def test_a_search_finds_arguments_and_ids(client, send):
     assert "No  tasks match" in loaded(client, "/outbox/tasks?search=absent")
 
 
-def test_a_search_that_stops_early_can_be_continued(client, send, monkeypatch, mongo_harness):
+def test_a_search_that_stops_early_continues_by_itself_and_then_by_a_link(client, send, monkeypatch, mongo_harness):
     monkeypatch.setattr("outbox_core.operations.tasks.query.SEARCH_S", 0)
     monkeypatch.setattr("outbox_core.operations.tasks.reading.FIRST_STRETCH", 3)
     for number in range(5):
@@ -184,8 +184,11 @@ def test_a_search_that_stops_early_can_be_continued(client, send, monkeypatch, m
         mongo_harness.change(
             "trigger_effects", f"default|#task|t{number}", updated_at=datetime(2020, 1, 1 + number, tzinfo=UTC)
         )
+    whole = loaded(client, "/outbox/tasks?search=order=0")
+    assert (listed(whole), links(whole, "Continue the search")) == (["t0"], [])
+    monkeypatch.setattr("outbox_core.flower.listing._SEARCH_S", 0)
     first = loaded(client, "/outbox/tasks?search=order=0")
-    assert (listed(first), "stopped after 3 tasks" in first) == ([], True)
+    assert (listed(first), "Searched 3 tasks" in first) == ([], True)
     assert listed(loaded(client, *links(first, "Continue the search"))) == ["t0"]
 
 

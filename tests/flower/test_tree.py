@@ -151,6 +151,52 @@ def test_earlier_steps_are_shown_on_request(client, documents):
     assert len(tree(client, *links(loaded(client, PAGE), "Show 3 earlier steps"))) == 24
 
 
+def turns(client, url=PAGE):
+    """Return whether each turn is open, by its label."""
+    found = re.findall(r'<details id="turn-\d+" (open)?><summary>([^<]+)', loaded(client, url))
+    return {label: bool(is_open) for is_open, label in found}
+
+
+@pytest.mark.long
+def test_a_loop_folds_into_turns_and_the_failed_one_is_open(client, documents):
+    documents.broken.add("thought 5")
+    documents.start(documents.looping(6, tools=1))
+    assert turns(client) == {f"Turn {turn}": turn == 5 for turn in range(1, 6)}
+    assert tree(client)[1:6] == [
+        '  load run succeeded {"messages": 3}',
+        "  Turn 1 succeeded model, tools",
+        '    model run succeeded "thought 1"',
+        '    tools call succeeded ["1.0"]',
+        '      docs.translate page="1.0" succeeded',
+    ]
+    assert tree(client)[-1] == "    model #5 failed ConnectionError: page thought 5 is unreadable"
+    second_tool = links(loaded(client, PAGE), "docs.<wbr>translate")[1]
+    assert [label for label, is_open in turns(client, second_tool).items() if is_open] == ["Turn 2", "Turn 5"]
+
+
+@pytest.mark.long
+def test_a_long_loop_shows_its_last_turns_and_the_others_on_request(client, documents):
+    documents.start(lambda step: [step.run(f"{name}-{turn}", int) for turn in range(100) for name in ("ask", "use")])
+    assert list(turns(client)) == [f"Turn {turn}" for turn in range(31, 101)]
+    assert len(turns(client, *links(loaded(client, PAGE), "Show 60 earlier steps"))) == 100
+
+
+@pytest.mark.long
+def test_an_error_link_is_last_and_has_run_only_after_a_failure(client, documents):
+    documents.release(documents.looping(1, waits_in=[1], tools=1))
+    documents.process.apply_async(task_id="one", link_error=documents.translate.si("failed"))
+    documents.kit.drain_and_run_all()
+    assert tree(client)[-1] == "  on error docs.translate not started error link"
+    documents.broken.add("answer")
+    documents.outbox.signal("one", "approval")
+    documents.kit.drain_and_run_all()
+    assert tree(client)[-3:] == [
+        '    docs.translate page="1.0" succeeded',
+        "  answer failed ConnectionError: page answer is unreadable",
+        '  on error docs.translate page="failed" succeeded error link',
+    ]
+
+
 def test_a_task_that_was_replaced_keeps_its_steps(client, documents):
     def code(step):
         step.run("split", int)

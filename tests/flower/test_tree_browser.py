@@ -60,6 +60,7 @@ def look(page, name):
     page.wait_for_load_state()
     assert page.evaluate("document.documentElement.scrollWidth") == page.viewport_size["width"]
     if folder := os.environ.get("OUTBOX_TEST_SCREENSHOTS"):
+        page.evaluate("scrollTo({top: 0, behavior: 'instant'})")
         page.screenshot(path=f"{folder}/{name}.png", full_page=True, animations="disabled")
 
 
@@ -117,7 +118,7 @@ def test_an_operator_accepts_the_changes_of_a_held_task(page, documents):
     documents.skip_review()
     page.goto("/outbox/task?id=one")
     look(page, "held")
-    reasons = re.compile("step 'pay'.*wait 'review'.*tried again.*roll back.*patched.*accept.*in a step", re.DOTALL)
+    reasons = re.compile("step 'pay'.*wait 'review'.*tried again.*in a step.*patched.*roll back.*accept", re.DOTALL)
     expect(page.get_by_label("Reasons")).to_contain_text(reasons)
     page.get_by_role("link", name="Accept changes").click()
     look(page, "accept")

@@ -4,28 +4,61 @@ document.addEventListener("change", ({ target }) => {
   for (const box of target.form.querySelectorAll("[type=checkbox]")) box.checked = target.checked;
 });
 
-// Reloads the tab's content every `data-refresh` seconds, keeping the focus and scroll positions.
+// Whether each fold that the user has clicked is open. The others follow the page, which opens the current turn.
+const chosenFolds = new Map();
+document.addEventListener("click", ({ target }) => {
+  const fold = target.closest("summary")?.parentElement;
+  if (fold) chosenFolds.set(fold.id, !fold.open);
+});
+
+// Returns the tab's content at a URL, or null if Flower does not respond.
+async function fetchContent(url) {
+  try {
+    const html = await (await fetch(url)).text();
+    return new DOMParser().parseFromString(html, "text/html").getElementById("outbox");
+  } catch {
+    return null;
+  }
+}
+
+// Continues a search until it has filled the page. After an error, its link remains for continuing by hand.
+async function continueSearch() {
+  let status;
+  while ((status = document.querySelector("tr[data-next]"))) {
+    const showSearching = (isSearching) => {
+      status.querySelector("progress").hidden = !isSearching;
+      status.querySelector("a").hidden = isSearching;
+    };
+    showSearching(true);
+    const more = await fetchContent(status.dataset.next);
+    const table = more?.querySelector(".outbox-list");
+    if (!table) return showSearching(false);
+    const keys = new Set([...status.parentElement.rows].map((row) => row.dataset.key).filter(Boolean));
+    const [, ...rows] = table.rows;
+    while (status.nextElementSibling) status.nextElementSibling.remove();
+    status.replaceWith(...rows.filter((row) => !keys.has(row.dataset.key)));
+    document.querySelector("[aria-label=Pages]").append(...more.querySelectorAll("[rel=next]"));
+  }
+}
+
+// Reloads the tab's content every `data-refresh` seconds, keeping the focus, scroll positions and folds.
 (async function () {
   const content = () => document.getElementById("outbox");
   const all = (selector) => [...content().querySelectorAll(selector)];
-  const focusable = "a, button, [tabindex]";
+  const focusable = "a, button, summary, [tabindex]";
   const busy = () =>
     String(getSelection()) ||
-    all("input:checked, select:focus").length ||
+    all("[type=checkbox]").some((box) => box.checked !== box.defaultChecked) ||
+    all("select:focus").length ||
     all("option").some((option) => option.selected !== option.defaultSelected && option.index) ||
     all("input:not([type=checkbox]), textarea").some((input) => input === document.activeElement || input.value !== input.defaultValue);
 
-  while (Number(content().dataset.refresh)) {
+  while (Number(content().dataset.refresh) && !all("tr[data-next]").length) {
     await new Promise((resolve) => setTimeout(resolve, 1000 * content().dataset.refresh));
     if (document.hidden || busy()) continue;
-    let fresh = null;
-    try {
-      const html = await (await fetch(location.href)).text();
-      fresh = new DOMParser().parseFromString(html, "text/html").getElementById("outbox");
-    } catch {
-      // Reported below.
-    }
+    const fresh = await fetchContent(location.href);
     document.getElementById("outbox-offline").hidden = Boolean(fresh);
+    for (const fold of fresh?.querySelectorAll("details") ?? []) fold.open = chosenFolds.get(fold.id) ?? fold.open;
     if (!fresh || busy() || fresh.outerHTML === content().outerHTML) continue;
     const focused = all(focusable).indexOf(document.activeElement);
     const scrolled = all("[tabindex]").map((box) => [box.scrollLeft, box.scrollTop]);
@@ -33,4 +66,5 @@ document.addEventListener("change", ({ target }) => {
     all("[tabindex]").forEach((box, index) => box.scrollTo(...(scrolled[index] ?? [0, 0])));
     all(focusable)[focused]?.focus({ preventScroll: true });
   }
+  await continueSearch(); // The page is no longer reloaded, because that would start the search again.
 })();

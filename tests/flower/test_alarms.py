@@ -1,0 +1,60 @@
+"""The links from the overview's alarms to the work that they are about."""
+
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+from playwright.sync_api import expect
+
+from outbox_core.engine.model.outcomes import PassedOver
+from outbox_core.engine.run.running import report_unknown
+from outbox_core.telemetry.meters import Alarm
+from tests.flower.documents import Documents
+from tests.flower.test_routes import MARKUP, app, flower, links, loaded  # noqa: F401 - fixtures
+from tests.flower.test_support_browser import look_on_both
+from tests.flower.test_tree import client  # noqa: F401 - a fixture
+from tests.flower.test_tree_browser import page, pytestmark  # noqa: F401 - a fixture, and the markers
+
+# ruff: noqa: F811 - the imported fixtures
+
+
+@pytest.fixture
+def documents(app):
+    """The test kit keeps no alarms, so these tasks are stored in MongoDB."""
+    return Documents(app, None)
+
+
+def test_a_failed_check_links_to_its_call_and_to_all_calls(page, documents):
+    def code(step):
+        documents.translate.delay(1)
+        step.run("late", int)
+
+    runtime = documents.outbox.runtime
+    runtime.checks.on_failure = runtime.meters.failed_check  # As in a worker.
+    documents.release(code)
+    documents.process.apply_async(task_id="order:17/a", tenant="acme")
+    documents.outbox.run_slice("acme")
+    documents.outbox.flush_meters()
+    page.goto("/outbox")
+    expect(page.locator(".alert-danger")).to_contain_text("call-outside-step")
+    look_on_both(page, "alarm")
+    page.get_by_role("link", name="Show the task").click()
+    expect(page.locator("header .outbox-id")).to_have_text("order:17/a")
+    page.go_back()
+    page.get_by_role("link", name="All calls of docs.process").click()
+    expect(page.locator("[data-key] .outbox-id")).to_have_text(["order:17/a"])
+
+
+def test_other_alarms_link_to_their_work(client, documents):
+    runtime = documents.outbox.runtime
+    now = documents.outbox.store.maintenance.now()
+    call = SimpleNamespace(label="task docs.gone[a/1]", tenant_id="acme", created_at=now - timedelta(hours=1))
+    report_unknown(runtime, call, PassedOver("this worker has no durable task 'docs.gone'"), now)
+    runtime.meters.alarm(Alarm.UNCONSUMED_QUEUE, "mail", MARKUP)
+    runtime.meters.alarm(Alarm.DEAD_EVENT, "acme", "it broke")
+    documents.outbox.flush_meters()
+    overview = loaded(client, "/outbox")
+    assert links(overview, "Show the task") == ["/outbox/task?id=a%2F1"]
+    assert links(overview, "Show the tasks") == ["/outbox/tasks?queue=mail&state=waiting"]
+    assert links(overview, "Show the events") == ["/outbox/dead?kind=event&tenant=acme"]
+    assert MARKUP not in overview
