@@ -10,11 +10,12 @@ from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.workers import current_workers, node_name
-from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.errors import EffectNotFoundError, InvalidInputError, OutboxError
 from outbox_core.flower.alarms import alarm_links
 from outbox_core.flower.base import ROWS, Page
 from outbox_core.flower.display import COUNTED
 from outbox_core.flower.listing import read_listing
+from outbox_core.flower.output_parts import read_output
 from outbox_core.flower.tag_filter import tags_in
 from outbox_core.flower.workflow_pages import folded_workflow, tree_variables
 from outbox_core.operations.explain.obstacles import Fault
@@ -302,11 +303,23 @@ class TaskDetailPage(_TaskViewPage):
             "detail": detail,
             "workflow": workflow,
             **tree_variables(self.outbox, workflow, detail, task_id, all_steps=self.given("steps") == "all"),
+            **self._output(detail.task if detail else None),
+            "task_names": {node.id: node.name for node in nodes},
             "run": self._run_record(detail.task) if detail else None,
             "is_fault": any(isinstance(reason, Fault) for reason in reasons),
             "shown": _SIGNALS,
             "refresh": 2 if states & _UNFINISHED else 0,
         }
+
+    def _output(self, task: StoredTask | None) -> dict[str, Any]:
+        """The rest of the page is shown even if the output cannot be read."""
+        try:
+            output = read_output(self.outbox, task) if task and task.kind == TASK else None
+        except EffectNotFoundError:  # It is an event that waits for its task, or has expired meanwhile.
+            output = None
+        except OutboxError as error:
+            return {"output": None, "output_error": str(error)}
+        return {"output": output, "output_error": ""}
 
     def _run_record(self, work: StoredTask) -> Mapping[str, Any] | None:
         """Return the record of a bot's or projector's run. A task has none."""

@@ -55,6 +55,8 @@ def test_several_tags_and_top_narrow_the_lists_and_their_actions(client, documen
     documents.translate.apply_async((1,), task_id="other", tags={"user": 7, "plan": "pro"}, countdown=60)
     documents.kit.drain_and_run_all()
     assert listed(loaded(client, "/outbox/tasks?tag=user=42&tag=plan=pro")) == ["child", "one"]
+    (as_tag,) = links(loaded(client, "/outbox/tasks?search=user=7"), "Search for the tag instead")
+    assert listed(loaded(client, as_tag)) == ["other"]
     for query in ("tag=user=42", "name=docs.process", "tag=plan=pro&state=suspended"):
         assert listed(loaded(client, f"/outbox/workflows?{query}")) == ["one"]
     assert "None match" in loaded(client, "/outbox/workflows?name=docs.translate")

@@ -61,9 +61,13 @@ async function continueSearch() {
     for (const fold of fresh?.querySelectorAll("details") ?? []) fold.open = chosenFolds.get(fold.id) ?? fold.open;
     if (!fresh || busy() || fresh.outerHTML === content().outerHTML) continue;
     const focused = all(focusable).indexOf(document.activeElement);
-    const scrolled = all("[tabindex]").map((box) => [box.scrollLeft, box.scrollTop]);
+    const scrolled = all("[tabindex]").map((box) => [box.scrollLeft, box.scrollTop, box.scrollHeight]);
     content().replaceWith(fresh);
-    all("[tabindex]").forEach((box, index) => box.scrollTo(...(scrolled[index] ?? [0, 0])));
+    all("[tabindex]").forEach((box, index) => {
+      const [left, top, height] = scrolled[index] ?? [0, 0, 0];
+      // The position of the output is negative, because it is measured from its end, which moves.
+      box.scrollTo(left, top < 0 ? top + height - box.scrollHeight : top);
+    });
     all(focusable)[focused]?.focus({ preventScroll: true });
   }
   await continueSearch(); // The page is no longer reloaded, because that would start the search again.

@@ -1,0 +1,92 @@
+"""Turn the last items of a call's output into text, with one block for each step or stretch between steps."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+from outbox_core.operations.tasks.output_masking import OutputMask
+from outbox_core.tasks.display import json_text
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from outbox_core import OutputItem
+    from outbox_core.operations.tasks.model import StoredTask
+    from outbox_core.outbox import Outbox
+
+_MAX_ITEMS = 200
+_MAX_CHARS = 200_000
+"""Fewer items are shown if they are longer than this together, because each reload masks them again."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OutputPart:
+    """The masked text of one part. It `is_repeated` if it replaces items that an earlier attempt has written."""
+
+    task_id: str
+    step: str
+    text: str
+    is_repeated: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShownOutput:
+    """The end of a call's output, which follows `earlier` items."""
+
+    parts: Sequence[OutputPart]
+    earlier: int
+    has_ended: bool
+
+
+def read_output(outbox: Outbox, task: StoredTask) -> ShownOutput | None:
+    """Return a call's latest output, or None if it has none."""
+    page = outbox.output_page(task.task_id, limit=_MAX_ITEMS, tenant=task.tenant_id)
+    items = _last_that_fit(page.items)
+    if not items:
+        return None
+    by_part: dict[str, list[OutputItem]] = {}
+    repeated = set()
+    for item in items:
+        if item.is_first and by_part.pop(item.part, None):
+            repeated.add(item.part)
+        by_part.setdefault(item.part, []).append(item)
+    mask = OutputMask(outbox.store, task.task_id, task.tenant_id)
+    parts = [
+        OutputPart(
+            task_id=own[0].task_id, step=own[0].step, text="\n".join(_lines(own, mask)), is_repeated=part in repeated
+        )
+        for part, own in by_part.items()
+    ]
+    return ShownOutput(parts=parts, earlier=items[0].offset - 1, has_ended=page.has_ended)
+
+
+def _last_that_fit(items: Sequence[OutputItem]) -> Sequence[OutputItem]:
+    room = _MAX_CHARS
+    for index in reversed(range(len(items))):
+        room -= len(json_text(items[index].value))
+        if room < 0:
+            return items[index + 1 :]
+    return items
+
+
+def _lines(items: Sequence[OutputItem], mask: OutputMask) -> Iterator[str]:
+    """Yield other values as JSON, and consecutive strings as one text. A secret may span several of them."""
+    for is_text, adjacent in groupby(items, key=lambda item: isinstance(item.value, str)):
+        own = list(adjacent)
+        if not is_text:
+            yield from map(mask.text, own)
+            continue
+        text = mask.text(replace(own[0], value=_joined([item.value for item in own])))
+        with suppress(ValueError):  # The text of a hidden value is not JSON.
+            text = json.loads(text)
+        yield text.encode(errors="backslashreplace").decode().removesuffix("\n")
+
+
+def _joined(strings: Sequence[str]) -> str:
+    """Join tokens as they are. Messages, which have spaces only between their words, get a line each."""
+    are_messages = all(text == text.strip() for text in strings) and any(" " in text for text in strings)
+    return ("\n" if are_messages else "").join(strings)
