@@ -177,7 +177,7 @@ def _webhook_secrets(value: object) -> object:
             by_name[name] = (secrets["header"],)
             if not isinstance(secrets["header"], str) or not _HEADER_VALUE.fullmatch(secrets["header"]):
                 raise ValueError(f"{name}: a header's value must be one line of ASCII, and not a signing secret")
-        elif not by_name[name] or not all(_is_webhook_secret(secret) for secret in by_name[name]):
+        elif not by_name[name] or not all(is_webhook_secret(secret) for secret in by_name[name]):
             raise ValueError(
                 f"{name}: a secret must be whsec_ followed by 24 to 64 random bytes in Base64; "
                 'write a header\'s value as {"header": "…"}'
@@ -185,7 +185,8 @@ def _webhook_secrets(value: object) -> object:
     return by_name
 
 
-def _is_webhook_secret(secret: object) -> bool:
+def is_webhook_secret(secret: object) -> bool:
+    """Return whether a value is a Standard Webhooks signing secret."""
     if not isinstance(secret, str) or not secret.startswith(_SECRET_PREFIX):
         return False
     text = secret.removeprefix(_SECRET_PREFIX)

@@ -205,7 +205,7 @@ def require_storable(subscription: Subscription) -> None:
         if any(SECRET_PREFIX in text for text in _strings_in(value)):
             raise InvalidInputError(
                 f"vars: {name} contains a secret ({SECRET_PREFIX}…), but subscriptions are stored in plain text; "
-                "put the secret into OUTBOX_WEBHOOK_SECRETS and give its name"
+                "put the secret into OUTBOX_WEBHOOK_SECRETS and give its name, or use webhook_sender"
             )
 
 

@@ -1,7 +1,8 @@
 """The `webhook` bot, which posts events with a Standard Webhooks signature.
 
 Load it with OUTBOX_BOTS=outbox_core.webhook. Its vars are `url` and `secret`, the name of an entry in
-OUTBOX_WEBHOOK_SECRETS. The optional `headers` maps the names of headers to such entries.
+OUTBOX_WEBHOOK_SECRETS. The optional `headers` maps the names of headers to such entries. `webhook_sender` makes a
+bot with the same vars, which gets its signing secrets from a function instead.
 
 The body is the event in `args_var` format, plus `timestamp`. `webhook-id` is the effect id with `.` replaced by `~`.
 It is the same on every attempt, so receivers can deduplicate. A backfill keeps it until a delivery has succeeded.
@@ -15,15 +16,16 @@ import inspect
 import json
 import re
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id
-from outbox_core.errors import DefinitiveError, InvalidInputError
+from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError
 from outbox_core.events.bots import event_argument
 from outbox_core.events.subscribing import SECRET_PREFIX
 from outbox_core.handlers import bot
 from outbox_core.settings import load_settings
 from outbox_core.webhook.connections import Proxy
+from outbox_core.webhook.secrets import Lookup, look_up
 from outbox_core.webhook.sending import (
     NotDeliveredError,
     Target,
@@ -34,14 +36,14 @@ from outbox_core.webhook.sending import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from pydantic import SecretStr
 
     from outbox_core.events.bots import Run
     from outbox_core.events.model import Event
 
-__all__ = ["STANDARD_BACKOFF", "NotDeliveredError", "webhook"]
+__all__ = ["STANDARD_BACKOFF", "NotDeliveredError", "webhook", "webhook_sender"]
 
 STANDARD_BACKOFF = ("5s", "5m", "30m", "2h", "5h", "10h", "14h", "20h", "24h")
 """The retry schedule that Standard Webhooks gives as an example: ten attempts over three days."""
@@ -62,14 +64,52 @@ def webhook(
 
     Raises RetryLater, NotDeliveredError (a failed attempt) or DefinitiveError.
     """
+    return _deliver(run, {"url": url, "secret": secret, "headers": headers, **more})
+
+
+def webhook_sender(*, secrets: Lookup) -> Callable[..., dict[str, Any]]:
+    """Return a function like `webhook`, which signs each attempt with what `secrets(tenant, name)` returns then.
+
+    ```python
+    bot("customers")(webhook_sender(secrets=find_secrets))
+    ```
+
+    `name` is the subscription's var `secret`. The function returns one secret or up to five, and may be `async def`.
+    If it raises, the attempt fails. Raises ConfigurationError if it cannot be called with those two arguments.
+    """
+    _require_lookup(secrets)
+
+    def sender(
+        run: Run, url: object = None, secret: object = None, headers: object = None, **more: object
+    ) -> dict[str, Any]:
+        return _deliver(run, {"url": url, "secret": secret, "headers": headers, **more}, secrets)
+
+    _declare(sender)
+    return sender
+
+
+def _require_lookup(lookup: Lookup) -> None:
+    try:
+        inspect.signature(lookup).bind("tenant", "name")
+    except TypeError:
+        raise ConfigurationError("webhook_sender: secrets must be a function of a tenant and a name") from None
+    except ValueError:  # A built-in function may have no signature.
+        return
+
+
+def _deliver(run: Run, given: Mapping[str, Any], lookup: Lookup | None = None) -> dict[str, Any]:
     settings = load_settings()
-    target = _target({"url": url, "secret": secret, "headers": headers, **more}, settings.webhook_allow_private)
-    secrets = _entry(settings.webhook_secrets, str(secret), "the var secret", signs=True)
+    target = _target(given, settings.webhook_allow_private)
+    url = given["url"]
+    if lookup is None:
+        secrets = _entry(settings.webhook_secrets, given["secret"], "the var secret", signs=True)
+    else:
+        secrets = look_up(lookup, run.tenant, given["secret"])
     added = {
         header.lower(): _entry(settings.webhook_secrets, name, f"the header {header}", signs=False)[
             0
         ].get_secret_value()
-        for header, name in cast("dict[str, str]", headers or {}).items()
+        for header, name in (given["headers"] or {}).items()
     }
     body = json.dumps(_payload(run.event), ensure_ascii=False, separators=(",", ":"))
     now = datetime.now(UTC)
@@ -81,7 +121,7 @@ def webhook(
     }
     proxy = Proxy.of(settings)
     if run.endpoints:
-        run.endpoints.require_open(str(url))
+        run.endpoints.require_open(url)
     response = send(
         target,
         all_headers,
@@ -89,9 +129,10 @@ def webhook(
         connect_s=CONNECT_TIME.total_seconds(),
         total_s=TOTAL_TIME.total_seconds(),
         proxy=proxy,
+        secrets=secrets,
     )
     if run.endpoints and (pause := requested_pause(response, now)):
-        run.endpoints.hold(str(url), pause, f"{response.origin}, which answered {response.status}")
+        run.endpoints.hold(url, pause, f"{response.origin}, which answered {response.status}")
     raise_for_status(response, now)
     return {"status": response.status}
 
@@ -134,9 +175,16 @@ def _check_vars(given: Mapping[str, Any]) -> None:
 def _declared_signature(run: Run, url: str, secret: str, headers: object = None) -> None: ...
 
 
-# Reject invalid vars when subscribing. If that check is bypassed, the bot dead-letters the effect without retrying.
-webhook.__dict__["__signature__"] = inspect.signature(_declared_signature)
-webhook.__dict__.update(outbox_check_vars=_check_vars, outbox_sends_webhooks=True)
+def _declare(sender: Callable[..., object]) -> None:
+    """Mark a function as sending webhooks, so that invalid vars are rejected when subscribing.
+
+    If that check is bypassed, the bot dead-letters the effect without retrying.
+    """
+    signature = inspect.signature(_declared_signature)
+    vars(sender).update(__signature__=signature, outbox_check_vars=_check_vars, outbox_sends_webhooks=True)
+
+
+_declare(webhook)
 
 
 def _payload(event: Event) -> dict[str, Any]:

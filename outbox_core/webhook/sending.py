@@ -25,6 +25,7 @@ from standardwebhooks import Webhook
 from outbox_core.common.limits import http_date
 from outbox_core.errors import DefinitiveError, OutboxError, RetryLater
 from outbox_core.events.endpoints import EndpointGoneError
+from outbox_core.events.subscribing import SECRET_PREFIX
 from outbox_core.webhook.connections import Proxy, TimedBackend, TunnelBackend, resolved_by, ssl_context
 
 if TYPE_CHECKING:
@@ -265,8 +266,9 @@ def send(
     connect_s: float,
     total_s: float,
     proxy: Proxy | None = None,
+    secrets: Iterable[SecretStr] = (),
 ) -> Response:
-    """Post once and return the response, whatever its status.
+    """Post once and return the response, whatever its status. If the endpoint repeats `secrets`, they are hidden.
 
     Raises NotDeliveredError if there is no response within `total_s` seconds (`connect_s` per connection), or
     DefinitiveError if the address is not allowed.
@@ -283,10 +285,11 @@ def send(
             }
             # A slow body must not delay the hold that the response asks for.
             asks_for_pause = response.status in _RETRY_AFTER_STATUSES and "retry-after" in response_headers
-            excerpt = "" if httpx.codes.is_success(response.status) or asks_for_pause else _excerpt(response, target)
+            skips_body = httpx.codes.is_success(response.status) or asks_for_pause
+            excerpt = "" if skips_body else _excerpt(response, target, secrets)
             return Response(target.origin, response.status, response_headers, excerpt)
     except _TRANSPORT_ERRORS as error:
-        detail = " ".join(str(error).split())[:_EXCERPT_CHARS]
+        detail = _without_secrets(" ".join(str(error).split()), secrets)[:_EXCERPT_CHARS]
         raise NotDeliveredError(f"{target.origin}: {type(error).__name__}{': ' + detail if detail else ''}") from None
 
 
@@ -305,7 +308,13 @@ def _pool(
     return httpcore.ConnectionPool(network_backend=backend), "http"  # The backend has already started TLS.
 
 
-def _excerpt(response: httpcore.Response, target: Target) -> str:
+def _without_secrets(text: str, secrets: Iterable[SecretStr]) -> str:
+    for secret in secrets:
+        text = text.replace(secret.get_secret_value().removeprefix(SECRET_PREFIX).rstrip("="), "***")
+    return text
+
+
+def _excerpt(response: httpcore.Response, target: Target, secrets: Iterable[SecretStr]) -> str:
     """Return the start of the body as one printable line, ignoring read errors."""
     body = b""
     with contextlib.suppress(*_TRANSPORT_ERRORS):
@@ -313,7 +322,7 @@ def _excerpt(response: httpcore.Response, target: Target) -> str:
             body += chunk
             if len(body) >= MAX_READ_BYTES:
                 break
-    text = " ".join(body[:MAX_READ_BYTES].decode(errors="replace").split())
+    text = _without_secrets(" ".join(body[:MAX_READ_BYTES].decode(errors="replace").split()), secrets)
     path, _, query = target.target.decode().partition("?")
     for part in (path, unquote(path), query, unquote(query)):  # Error pages repeat the URL, which may have a token.
         if len(part) > 1:

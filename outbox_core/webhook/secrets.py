@@ -1,0 +1,57 @@
+"""Get a delivery's signing secrets from the application's function, without showing anything that it has produced."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
+from typing import Any
+
+from pydantic import SecretStr
+
+from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.errors import DefinitiveError
+from outbox_core.settings import is_webhook_secret
+from outbox_core.webhook.sending import NotDeliveredError
+
+MAX_SECRETS = 5
+
+Found = str | SecretStr | Iterable[str | SecretStr] | None
+Lookup = Callable[[str, str], Found | Awaitable[Found]]
+"""A function of a tenant and a secret's name."""
+
+
+def look_up(lookup: Lookup, tenant: str, name: str) -> list[SecretStr]:
+    """Return the current secrets. Raises NotDeliveredError if the function raises, or else DefinitiveError."""
+    secrets: list[SecretStr] = []
+    error_class = ""
+    try:
+        secrets = _call(lookup, tenant, name)
+    except Exception as error:  # noqa: BLE001 - the function is user code
+        error_class = type(error).__name__
+    except BaseException as error:  # A time limit can interrupt the handling of an error that has the secret.
+        error.__context__ = None
+        raise
+    if error_class:  # Raised here, so that it has no link to the function's exception, or to its local variables.
+        raise NotDeliveredError(f"the secrets function raised {error_class}; its message is hidden")
+    if not secrets:
+        raise DefinitiveError("the secrets function returned no secret")
+    if len(secrets) > MAX_SECRETS:
+        raise DefinitiveError(f"the secrets function returned more than {MAX_SECRETS} secrets")
+    if not all(is_webhook_secret(secret.get_secret_value()) for secret in secrets):
+        raise DefinitiveError(
+            "the secrets function returned a malformed secret; it must be whsec_ followed by 24 to 64 bytes in Base64"
+        )
+    return secrets
+
+
+def _call(lookup: Lookup, tenant: str, name: str) -> list[SecretStr]:
+    """A lazy result, such as a query, is read here too, because that can raise."""
+    found: Any = lookup(tenant, name)
+    if inspect.iscoroutine(found):
+        found = run_coroutine(found)
+    if not found:
+        return []
+    is_several = isinstance(found, Iterable) and not isinstance(found, str | bytes)
+    values = islice(found, MAX_SECRETS + 1) if is_several else [found]
+    return [value if isinstance(value, SecretStr) else SecretStr(value) for value in values]
