@@ -17,7 +17,7 @@ from tests.checks.named import services
 from tests.tasks.steps.releases import OPERATOR
 from tests.tasks.test_retention import later  # noqa: F401 - a fixture
 
-pytestmark = pytest.mark.promise("T35")
+pytestmark = pytest.mark.promise("T36")
 
 USER = {"user": 42}
 GIVEN = {"user=42", "^user=42"}
