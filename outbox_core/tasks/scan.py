@@ -142,8 +142,13 @@ class TaskScan:
 
     @property
     def is_by_name(self) -> bool:
-        """Whether it selects by name and leaves out done tasks."""
-        return self.name is not None and _DONE_STATES.isdisjoint(self.states)
+        """Whether it selects by name and indexes of names can count its work.
+
+        Of done work, they have only the tasks, and not by tenant.
+        """
+        has_only_tasks = all(TASK in part.kinds for part in self.parts())
+        is_indexed = _DONE_STATES.isdisjoint(self.states) or (has_only_tasks and not self.tenant_id)
+        return self.name is not None and is_indexed
 
     @property
     def is_done_by_name(self) -> bool:

@@ -104,14 +104,15 @@ def test_pages_of_a_name_have_its_done_and_unfinished_tasks_in_order(harness, ou
     assert [int(task.task_id) for page in pages for task in page.tasks] == list(range(12))[::-1]
 
 
-def test_a_name_is_found_without_reading_the_history_once_its_index_is_built(mongo_harness):
+@pytest.mark.parametrize(("others", "most_keys"), [(DONE, 20), ({}, 100)], ids=["history", "backlog"])
+def test_a_name_is_found_without_reading_other_tasks_once_its_index_is_built(mongo_harness, others, most_keys):
     now = mongo_harness.now()
     effects = mongo_harness.database["trigger_effects"]
-    effects.insert_many([row(now - DAY, "old", name="rare", **DONE), *(row(now, n, **DONE) for n in range(500))])
+    effects.insert_many([row(now - DAY, "old", name="rare", **DONE), *(row(now, n, **others) for n in range(500))])
     tasks = outbox_on(mongo_harness).find_tasks(name="rare")
     found, keys = keys_read(mongo_harness, lambda: ids(tasks))
     assert found == ["old"]
-    assert keys < 20
+    assert keys < most_keys
     effects.drop_index("done_by_name")
     try:
         assert ids(tasks) == ["old"]

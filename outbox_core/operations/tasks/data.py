@@ -21,6 +21,7 @@ from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant
+from outbox_core.operations.tasks.narrowing import first_tasks
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import STORED_STATES, TaskState
 
@@ -172,7 +173,7 @@ class Retention:
     def _keep_undone(self, now: datetime) -> None:
         """Keep the tasks whose undos take days or have failed. MongoDB expires any done task after DONE_TTL.
 
-        The search reads an index key for each unfinished call, so one worker makes it, about once an hour.
+        With many undos, the search reads an index key for each unfinished call, so one worker makes it every hour.
         """
         clock = self._runtime.clock
         if clock.monotonic() < self._undone_due_at:
@@ -180,8 +181,8 @@ class Retention:
         self._undone_due_at = clock.monotonic() + SHORTEST_RETENTION.total_seconds()
         if not self._store.maintenance.tick_due("undone", SHORTEST_RETENTION / 2):
             return
-        scan = TaskScan(now=now, states=_NOT_DONE, name=UNDO, called_before=now - UNDONE_RENEWAL, oldest_first=True)
-        while undos := self._store.search.tasks(scan, _SCANNED_ROWS):
+        scan = TaskScan(now=now, states=_NOT_DONE, name=UNDO, called_before=now - UNDONE_RENEWAL)
+        while undos := first_tasks(self._store.search, scan, _SCANNED_ROWS):
             for tenant_id, some in by_tenant(undos).items():
                 self._store.tenant(tenant_id).task_data.keep_undone(some, now)
             scan = replace(scan, after=TaskPosition.of(undos[-1]))

@@ -103,8 +103,9 @@ def candidate_ranges(scan: TaskScan) -> Iterator[tuple[str, dict[str, Any]]]:
         query = {"kind": kind, "bot_id": _terms(part)["bot_id"]}
         if scan.tenant_id:
             query["tenant_id"] = scan.tenant_id
+        own_indexes = {State.CLAIMED.value: index, State.DONE.value: "done_by_name"}
         for state in _range(part)["state"]["$in"]:
-            yield index if state == State.CLAIMED else f"{index}_by_name", {**query, "state": state}
+            yield own_indexes.get(state, f"{index}_by_name"), {**query, "state": state}
 
 
 def error_filter(scan: TaskScan) -> dict[str, Any]:

@@ -87,6 +87,11 @@ class MongoSearch:
         return Stretch(0, None)
 
     def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
+        with UnlessIndexIsPending():
+            return self._candidates(scan, limit)
+        return None
+
+    def _candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
         effects = self._database[EFFECTS]
         ranges = []
         ids: list[str] = []
