@@ -35,6 +35,8 @@ PAGE = Reason(
     {**STRETCH.constants, "operations.tasks.query.SEARCH_S": 0},
     says=r'--after|rel="next"|after=',
 )
+FULL_PAGE = Reason("reads until it has a page, and says how many", PAGE.constants, counts=r'"looked": ?(\d+)')
+TAG_SAMPLE = Reason("first 1,000 keys of each tag", {"operations.tasks.narrowing._TAG_SAMPLE": 60})
 COUNTS = Reason(
     "counts at most 25,000",
     {

@@ -49,9 +49,9 @@ def _store_selected(app):
     tasks = app.tasks
     for number in range(1, 9):
         tasks["receipt"].apply_async((f"order{number}",), task_id=f"done-{number}")
-        tasks["charge"].apply_async(task_id=f"failed-{number}")
-        tasks["remind"].apply_async(task_id=f"later-{number}", countdown=86_400)
-    tasks["approve"].apply_async(task_id="suspended")
+        tasks["charge"].apply_async(task_id=f"failed-{number}", tags={"user": 42})
+        tasks["remind"].apply_async(task_id=f"later-{number}", countdown=86_400, tags={"user": 42})
+    tasks["approve"].apply_async(task_id="suspended", tags={"user": 42, "plan": "pro"})
     tasks["limited"].apply_async(countdown=86_400)
     members = [tasks["receipt"].s().set(task_id=f"member-{number}") for number in range(3)]
     chord(members, tasks["receipt"].s().set(task_id="body"), app=app, task_id="group").delay()
@@ -69,7 +69,7 @@ def _store_selected(app):
 def _store_copied(app):
     outbox = app.outbox
     bulk = app.tasks["bulk"]
-    bulk.apply_async(task_id=f"finished-{COPIED}")
+    bulk.apply_async(task_id=f"finished-{COPIED}", tags={"plan": "pro"})
     bulk.apply_async(task_id=f"scheduled-{COPIED}", countdown=86_400)
     bulk.apply_async(task_id=f"waiting-{COPIED}", queue="backlog")
     outbox.publish("page.viewed", {}, event_id=f"event-{COPIED}", subject=f"page-{COPIED}")
