@@ -93,6 +93,7 @@ nav:
       - reference/transactions.md
       - reference/batches.md
       - reference/steps.md
+      - reference/output.md
       - reference/limits.md
       - reference/flow-control.md
       - reference/periodic.md

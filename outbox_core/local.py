@@ -61,6 +61,7 @@ _log = logging.getLogger("outbox.local")
 _MAX_TURNS = 10_000
 """More consecutive drains and slices than this are treated as an endless loop."""
 
+_ALL_PAGES = 1_000_000
 _MAX_ROUNDS = 1_000
 """The same limit for passes over all tenants."""
 
@@ -117,6 +118,7 @@ class LocalOutbox(Outbox):
     def _settle_all(self) -> None:
         maintenance = self.store.maintenance
         reached = dict[str, int]()
+        self.store.output.sweep(_ALL_PAGES)
         for _ in range(_MAX_ROUNDS):
             end_timed_pauses(self.store, self.runtime)
             progressed = sweep_tasks(self.store, self.runtime) > 0

@@ -57,7 +57,8 @@ def projected_events(storage: Storage, period: timedelta) -> float:
 def _of_effect(storage: Storage, effect: Finished, keep: timedelta) -> float:
     """Return the bytes that one such effect an hour leads to."""
     effects = storage.sizes[EFFECTS]
-    whole = effects.on_disk(effect.size) + _share(storage, "chunks", EFFECTS) + _share(storage, "chords", EFFECTS)
+    shares = (_share(storage, name, EFFECTS) for name in ("chunks", "chords", "task_output"))
+    whole = effects.on_disk(effect.size) + sum(shares)
     return _over_a_week(whole, keep, effects.on_disk(_KEPT_TASK_BYTES) if effect.keeps_id else 0)
 
 

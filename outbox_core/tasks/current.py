@@ -79,7 +79,6 @@ class CurrentAttempt(Protocol):
     """What the calls that a task makes need from its `Attempt`, where these members are described."""
 
     run: ClaimedTask
-    output: Any
     raised: Exception | None
     stored_result: str
     unwritten_states: dict[object, Callable[[], None]]
@@ -119,6 +118,8 @@ class CurrentAttempt(Protocol):
     def replace(self, replacement: Any, call_replace: Callable[[], Any], /) -> Any: ...
 
     def steps(self) -> Any: ...
+
+    def write_output(self, data: bytes) -> None: ...
 
     def retrying_steps(self) -> AbstractContextManager[None]: ...
 

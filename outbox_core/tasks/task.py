@@ -210,7 +210,7 @@ class DurableTask(Task):
     @_Default
     def output(self) -> TaskOutput:
         """The output of the running call, with the method `write`. See docs/reference/output.md."""
-        return TaskOutput(self)
+        return getattr(super(), "output", TaskOutput(self))  # A later base class may have its own.
 
     @_Default
     def tenant(self) -> str:

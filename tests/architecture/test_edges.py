@@ -59,6 +59,8 @@ NAMED_EDGES = {
     "outbox_core/tasks/periodic/entries.py",
     "outbox_core/tasks/periodic/firing.py",
     "outbox_core/tasks/sending/limits.py",  # The key and cost functions are user code.
+    "outbox_core/tasks/output/flushing.py",
+    "outbox_core/tasks/output/polling.py",
     "outbox_core/tasks/result_polling.py",
     "outbox_core/tasks/running/attempt.py",
     "outbox_core/tasks/running/batch.py",
@@ -199,6 +201,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "event_feed",
         "workflows",
         "results",
+        *("output", "output_flusher", "output_poller"),  # As with a result, an id is enough. Tenants share commands.
         "limiters",
         "surveys",  # A limit can be shared by all tenants.
         "lines",  # As above.

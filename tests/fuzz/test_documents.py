@@ -29,6 +29,7 @@ from outbox_core.lifecycle.ticks import prune_lifecycle
 from outbox_core.operations.explain import explain
 from outbox_core.operations.listing import list_effects
 from outbox_core.operations.metrics import exported
+from outbox_core.tasks.output.model import End, Page, Position
 from outbox_core.telemetry.meters import Alarm, Failure, Raised
 from outbox_core.telemetry.task_runs import By, Runs, Series
 from tests.engine.world import use_limiter
@@ -126,6 +127,7 @@ class World:
         harness.acme.effects.enqueue([stored_call("member", chord_write=chord)])
         self.outbox.enqueue(stored_call("unique", unique=Unique(key="key")))
         harness.acme.effects.store_chunks([Chunk(f"{ACME}|chunk", "{}")])
+        harness.store.output.insert([Page(Position(f"{ACME}|#task|holder|0", 1), End(2), "holder", "run", [])])
         harness.store.results.put("result", "{}", None)
         harness.store.workers.record(report())
         self.outbox.schedule(ACME, "yearly", "@yearly")

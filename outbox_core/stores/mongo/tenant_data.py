@@ -21,6 +21,7 @@ from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.engine.workflows.ending import FORGET_RESULTS
 from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.stores.codec.base import prefix_range
+from outbox_core.stores.codec.output import OUTPUT
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
@@ -72,7 +73,7 @@ class MongoTenantData:
         return {
             **dict.fromkeys([*_SOURCES, *_OWN, "pauses"], own),
             **{name: {"_id": tenant_id} for name in (*_COUNTERS, "tenant_slots")},
-            **dict.fromkeys((RUNS, REVOCATIONS, "rule_sets", "ordering_keys"), keys),
+            **dict.fromkeys((RUNS, REVOCATIONS, OUTPUT, "rule_sets", "ordering_keys"), keys),
             "limiters": {"$or": [keys, prefix_range(f"{OPERATED}{tenant_id}|")]},
             EFFECTS: {**keys, "$or": has_ended, "$nor": [_STILL_FORGETTING]},
             "schedules": {"$or": [own, {"tenant_id": TASKS, "tenant": tenant_id}]},

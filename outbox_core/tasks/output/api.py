@@ -19,7 +19,6 @@ from outbox_core.tasks.sql.rows import text_of_call
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Generator, Iterator
 
-    from outbox_core.store import Store
 
 UNKNOWN_S = 10.0
 """How long a reader waits for an unknown id, whose call may be in a transaction that has not committed yet."""
@@ -36,7 +35,7 @@ class OutputMethods(OutboxBase):
         This also waits while MongoDB is unavailable. Raises EffectNotFoundError if the id is unknown for 10 seconds.
         In `OutboxTest` it never waits.
         """
-        return self._follow(_Reader(self.store, _cursor(task_id, after, tenant)))
+        return self._follow(_Reader(self, _cursor(task_id, after, tenant)))
 
     def _follow(self, reader: _Reader) -> Generator[OutputItem, None, None]:
         while not reader.has_ended:
@@ -44,8 +43,9 @@ class OutputMethods(OutboxBase):
             try:
                 batch = future.result()
             except EffectNotFoundError:
-                if reader.is_overdue() and not self._awaits_relay(reader):
+                if reader.is_last_try:
                     raise
+                reader.is_last_try = reader.is_overdue() and not self._awaits_relay(reader)
                 continue
             finally:
                 future.cancel()
@@ -53,7 +53,7 @@ class OutputMethods(OutboxBase):
 
     def aoutput(self, task_id: Id, after: int = 0, tenant: Id | None = None) -> AsyncGenerator[OutputItem, None]:
         """Like `output`, for `async for`. It does not block the event loop."""
-        return self._afollow(_Reader(self.store, _cursor(task_id, after, tenant)))
+        return self._afollow(_Reader(self, _cursor(task_id, after, tenant)))
 
     async def _afollow(self, reader: _Reader) -> AsyncGenerator[OutputItem, None]:
         while not reader.has_ended:
@@ -61,17 +61,18 @@ class OutputMethods(OutboxBase):
             try:
                 batch = await asyncio.wrap_future(future)
             except EffectNotFoundError:
-                if reader.is_overdue() and not await asyncio.to_thread(self._awaits_relay, reader):
+                if reader.is_last_try:
                     raise
+                reader.is_last_try = reader.is_overdue() and not await asyncio.to_thread(self._awaits_relay, reader)
                 continue
             for item in reader.take(batch):
                 yield item
 
     def _awaits_relay(self, reader: _Reader) -> bool:
-        """Return whether the call may still be in PostgreSQL."""
+        """Return whether the call is still in PostgreSQL."""
         wanted = reader.cursor.wanted
         text = text_of_call(wanted.task_id, wanted.tenant_id)
-        return not reader.is_in_test and self._rows_wait([text]) is not False
+        return not reader.is_in_test and bool(self._rows_wait([text]))
 
     def output_page(
         self, task_id: Id, *, after: int | None = None, limit: int = 200, tenant: Id | None = None
@@ -87,7 +88,7 @@ class OutputMethods(OutboxBase):
                 key = Sources(reads, [cursor.wanted]).source(cursor.wanted).key
                 last = reads.end(key).offset - 1 if key else 0
             cursor = _cursor(task_id, max(0, last - limit), tenant)
-        reader = _Reader(self.store, cursor)
+        reader = _Reader(self, cursor)
         items: list[OutputItem] = []
         while len(items) < limit and not reader.has_ended:
             batch = reader.read()
@@ -112,18 +113,20 @@ def _require_number(name: str, value: object, *, least: int) -> None:
 class _Reader:
     """One caller's place in a stream."""
 
-    def __init__(self, store: Store, cursor: Cursor) -> None:
-        self._store = store
+    def __init__(self, outbox: OutboxBase, cursor: Cursor) -> None:
+        self._outbox = outbox
         self._after = cursor.after
         self._unknown_since: float | None = None
         self.cursor = cursor
         self.has_ended = False
-        self.is_in_test = store.output.is_in_memory
+        self.is_in_test = outbox.store.output.is_in_memory
+        self.is_last_try = False
+        """Whether to give up if the call is still unknown. The relay may have stored it since the last read."""
 
     def ask(self) -> Future[Batch]:
         """Ask for the next batch. In a test, the stream ends with the items that are stored."""
         if not self.is_in_test:
-            return self._store.output_poller.submit(self.cursor)
+            return self._outbox.store.output_poller.submit(self.cursor)
         batch = self.read()
         future: Future[Batch] = Future()
         future.set_result(batch._replace(has_ended=not batch.pages))
@@ -131,7 +134,7 @@ class _Reader:
 
     def read(self) -> Batch:
         """Read the next batch now, even if it is empty."""
-        with self._store.output.reading() as reads:
+        with self._outbox.store.output.reading() as reads:
             result = read_batches(reads, [self.cursor])[self.cursor]
         if isinstance(result, Exception):
             raise result
@@ -140,6 +143,7 @@ class _Reader:
     def take(self, batch: Batch) -> Iterator[OutputItem]:
         """Move past a batch, and yield its new items."""
         self._unknown_since = None
+        self.is_last_try = False
         self.has_ended = batch.has_ended
         for page in batch.pages:
             self.cursor = Cursor(self.cursor.wanted, page.end.offset - 1, is_aligned=True)

@@ -78,6 +78,8 @@ class Flusher:
     def _take(self) -> list[Buffer]:
         """Wait for the buffers to send next. Returns none if the thread is to end."""
         with self._lock:
+            if self._thread is not threading.current_thread():  # A time limit has interrupted its start.
+                return []
             while self._buffers:
                 now = time.monotonic()
                 waiting = sorted(self._buffers, key=attrgetter("due_at"))

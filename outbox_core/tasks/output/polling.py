@@ -8,7 +8,13 @@ import time
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.errors import AccessDeniedError, EffectNotFoundError, InvalidInputError, TransientError
+from outbox_core.errors import (
+    AccessDeniedError,
+    EffectNotFoundError,
+    InvalidInputError,
+    NoDefaultServerError,
+    TransientError,
+)
 from outbox_core.tasks.output.model import MAX_PAGE_ITEMS, Position
 from outbox_core.tasks.output.sources import Source, Sources
 
@@ -102,7 +108,7 @@ class OutputPoller:
         self._is_failing = False
 
     def submit(self, cursor: Cursor) -> Future[Batch]:
-        """Ask for the next batch that has pages or ends the stream. This never blocks."""
+        """Ask for the next batch, which arrives when there are pages, an end or an error. This never blocks."""
         future: Future[Batch] = Future()
         with self._lock:
             if not self._is_running:
@@ -139,12 +145,14 @@ class OutputPoller:
         return max(_ROUND_S, reads.commands / _COMMANDS_PER_S)
 
     def _note_failure(self, waiting: Collection[Future[Batch]], error: Exception) -> None:
-        if isinstance(error, AccessDeniedError) or not isinstance(error, TransientError):
-            for future in waiting:
-                _answer(future, error)
-        elif not self._is_failing:
+        """After a transient error the readers ask again, because their outbox may have been closed and reconnected."""
+        is_misconfigured = isinstance(error, AccessDeniedError | NoDefaultServerError)
+        is_lasting = is_misconfigured or not isinstance(error, TransientError)
+        if not is_lasting and not self._is_failing:
             self._is_failing = True
             _logger.warning("output cannot be read, still waiting: %s", error)
+        for future in waiting:
+            _answer(future, error if is_lasting else Batch((), has_ended=False))
 
 
 def _answer(future: Future[Batch], result: Batch | Exception) -> None:

@@ -42,7 +42,7 @@ class TaskOutput:
             raise ConfigurationError(f"task {task.name}: a batch function has no output, because it serves many calls")
         data = _encode(value)
         if attempt := self._attempt or value_in_run(task, current_attempt, "output"):
-            attempt.output.write(data)
+            attempt.write_output(data)
         elif not task.request.is_eager and not task.request.called_directly:
             raise ConfigurationError(f"task {task.name} has no output, because it is running from a broker message")
 
@@ -60,19 +60,17 @@ def _encode(value: object) -> bytes:
 class RunOutput:
     """The output of one run. Thread-safe. A run that writes nothing sends no command."""
 
-    def __init__(self, task: Any, run: ClaimedTask, state: RunState, stretch: Callable[[], int | None]) -> None:
-        """`stretch` is `RunSteps.stretch`."""
+    def __init__(self, task: Any, run: ClaimedTask, state: RunState) -> None:
         self._task = task
         self._run = run
         self._state = state
-        self._stretch = stretch
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._begun: set[str | int] = set()
         self._open: tuple[Flusher, Buffer] | None = None
 
-    def write(self, data: bytes) -> None:
-        """Buffer an encoded value, unless an earlier run has stored it."""
+    def write(self, data: bytes, stretch: Callable[[], int | None]) -> None:
+        """Buffer an encoded value, unless another run writes it. `stretch` is `RunSteps.stretch`."""
         if is_replaying():
             return
         if self._state.is_settled or os.getpid() != self._pid:
@@ -82,7 +80,7 @@ class RunOutput:
         self.raise_error()
         running = current_step.get()
         step = running[1].label if running else ""
-        place = step or self._stretch()
+        place = step or stretch()
         if place is None:
             return
         entry = Entry(data, step, self._part(place), is_first=False)

@@ -102,7 +102,6 @@ class Attempt:
         self._worker = worker
         self._state = RunState()
         self._steps = RunSteps(task, run, self._state, worker, self._steps_class)
-        self.output = self._steps.output
         self._retry = RunRetry(task, run, self._steps)
         self._follow_ons = FollowOns(task, run, self._state, self._retry)
         self._failures = Failures(task, run, self._state, worker, self._steps, self._retry)
@@ -195,7 +194,7 @@ class Attempt:
         self._state.is_settled = True
         if self._lost is not None:
             raise self._lost
-        self.output.flush()
+        self._steps.output.flush()
         self._defer_states()
         if (
             self._retry.call is not None
@@ -354,8 +353,8 @@ class Attempt:
             with self.run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
                 if stopped := self._run_body(body):
                     return stopped
-                self.output.flush()
-                self.output.raise_error()
+                self._steps.output.flush()
+                self._steps.output.raise_error()
                 if inspect.iscoroutine(self._result):
                     self._result.close()
                     raise InvalidInputError("the task returned a coroutine; use functools.wraps in its decorator")
@@ -446,6 +445,10 @@ class Attempt:
     def steps(self) -> CheckedStepLog:
         """See `RunSteps.open`."""
         return self._steps.open()
+
+    def write_output(self, data: bytes) -> None:
+        """See `RunOutput.write`."""
+        self._steps.output.write(data, self._steps.stretch)
 
     def check_call(self, what: str, *, has_id: bool) -> None:
         """See `RunSteps.check_call`."""

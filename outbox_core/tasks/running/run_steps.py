@@ -44,7 +44,7 @@ class RunSteps:
         self._early_call = ""
         self._started_at = run.now()
         self._is_inside_autoretry = False
-        self.output = RunOutput(task, run, state, self.stretch)
+        self.output = RunOutput(task, run, state)
         self.log: CheckedStepLog | None = None
         self.final_error: BaseException | None = None
         """The error with which the function has ended, if `autoretry_for` must not retry it."""

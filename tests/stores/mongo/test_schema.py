@@ -23,6 +23,7 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.mongo import schema
 from outbox_core.stores.mongo.client import connect
 from outbox_core.stores.mongo.schema import STEPS, apply_steps, pending_steps
+from outbox_core.tasks.output.model import End, Page, Position
 from outbox_core.telemetry.meters import Raised
 from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.engine.world import use_limiter
@@ -258,6 +259,7 @@ def test_using_every_feature_creates_no_schema_object_outside_the_steps(mongo_ha
         store.effects.enqueue([unique], transaction)
         transaction.commit()
     mongo_harness.store.results.put("key", "{}", None)
+    mongo_harness.store.output.insert([Page(Position("acme|#task|t|0", 1), End(2), "t", "run", [])])
     mongo_harness.store.workers.record(report())
     mongo_harness.store.metrics.add({("settled", "done"): 1.0})
     mongo_harness.store.metrics.raised([Raised(alarm="dead_event", subject="acme", text="it broke")])

@@ -1,0 +1,135 @@
+"""Output is stored once and in order, although inserts fail and runs lose their claims."""
+
+import threading
+
+import pytest
+
+from outbox_core import AccessDeniedError, TransientError
+from outbox_core.engine.store.effects_codec import decode_effect
+from outbox_core.tasks.output.buffers import Buffer
+from outbox_core.tasks.output.model import Entry
+from tests.tasks.output.reading import pages, values
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.promise("T35")
+
+
+def intercept(app, monkeypatch, insert):
+    """Replace the store's insert by a function that also gets the original."""
+    store = app.outbox.store.output
+    original = store.insert
+    monkeypatch.setattr(store, "insert", lambda given: insert(original, given))
+
+
+def claimed(app, result, tenant="default"):
+    """Claim a task as a new run would, and return that run's buffer."""
+    effects = app.outbox.store.database["trigger_effects"]
+    own = {"_id": f"{tenant}|#task|{result.id}"}
+    claims = effects.find_one(own)["claims"] + 1
+    effects.update_one(own, {"$set": {"state": "claimed", "claims": claims, "claim_id": str(claims)}})
+    return Buffer(decode_effect(effects.find_one(own)), str(claims))
+
+
+def write(app, buffer, number, *, waits=True):
+    flusher = app.outbox.store.output_flusher
+    flusher.add(buffer, Entry(str(number).encode(), "", "part", is_first=False))
+    if waits:
+        flusher.flush(buffer)
+
+
+def stored(app, result, **options):
+    return [item.value for item in app.outbox.output_page(result.id, **options).items]
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_an_insert_whose_response_is_lost_repeats_no_item(app, flows, say, monkeypatch, is_stored):
+    failures = [TransientError("lost")] * 2
+
+    def insert(original, given):
+        if not failures:
+            return original(given)
+        if is_stored:
+            original(given)
+        raise failures.pop()
+
+    intercept(app, monkeypatch, insert)
+    result = say.delay(*range(700))
+    flows.work()
+    assert values(app, result) == list(range(700))
+
+
+@pytest.mark.usefixtures("flows")
+@pytest.mark.parametrize("has_written", [False, True])
+def test_an_old_claim_adds_nothing_after_the_new_one(app, say, has_written):
+    result = say.delay()
+    old = claimed(app, result)
+    if has_written:
+        write(app, old, 1)
+    new = claimed(app, result)
+    write(app, new, 2)
+    write(app, old, 3)
+    write(app, new, 4)
+    write(app, old, 5)
+    assert stored(app, result) == ([1, 2, 4] if has_written else [2, 4])
+
+
+@pytest.mark.usefixtures("flows")
+def test_runs_share_an_insert_and_writing_does_not_wait_for_it(app, say, monkeypatch):
+    sizes = []
+    may_answer = threading.Event()
+
+    def insert(original, given):
+        sizes.append(len(given))
+        may_answer.wait(10)
+        return original(given)
+
+    intercept(app, monkeypatch, insert)
+    buffers = [claimed(app, say.delay()) for _ in range(20)]
+    write(app, buffers[0], 0, waits=False)
+    wait_until(lambda: sizes)
+    for buffer in buffers[1:] * 3:
+        write(app, buffer, 0, waits=False)
+    may_answer.set()
+    wait_until(lambda: pages(app).count_documents({}) == 20)
+    assert sizes == [1, 19]
+
+
+@pytest.mark.usefixtures("flows")
+def test_a_tenant_whose_inserts_fail_does_not_stop_another(app, say, monkeypatch):
+    down = {"acme"}
+
+    def insert(original, given):
+        if any(page.start.key.split("|")[0] in down for page in given):
+            raise TransientError("its shard is down")
+        return original(given)
+
+    intercept(app, monkeypatch, insert)
+    results = {tenant: say.apply_async(tenant=tenant) for tenant in ("acme", "globex")}
+    buffers = {tenant: claimed(app, result, tenant) for tenant, result in results.items()}
+    write(app, buffers["acme"], 1, waits=False)
+    write(app, buffers["globex"], 2)
+    assert (stored(app, results["acme"]), stored(app, results["globex"])) == ([], [2])
+    down.clear()
+    write(app, buffers["acme"], 3)
+    assert stored(app, results["acme"]) == [1, 3]
+
+
+def test_a_role_without_the_privilege_fails_only_the_tasks_that_write(app, flows, say, monkeypatch):
+    def insert(_original, _given):
+        raise AccessDeniedError("MongoDB did not authorize insert on task_output")
+
+    intercept(app, monkeypatch, insert)
+    writing, silent = say.delay("lost"), say.delay()
+    flows.work()
+    assert "did not authorize" in app.outbox.task(writing.id).task.error
+    assert silent.successful()
+
+
+def test_output_works_before_its_schema_step(app, work, say):
+    pages(app).drop()
+    result = say.delay("early")
+    work()
+    assert app.outbox.store.output.sweep(10) == 0
+    app.outbox.store.maintenance.ensure_schema()
+    assert "check" in pages(app).index_information()
+    assert values(app, result) == ["early"]
