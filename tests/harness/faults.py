@@ -148,6 +148,11 @@ class FaultyStore:
         return self._store.results
 
     @property
+    def output(self):
+        """Not struck: the tests of output inject their own faults."""
+        return self._store.output
+
+    @property
     def metrics(self) -> DeploymentMetrics:
         proxy: DeploymentMetrics = self._proxy("metrics", DeploymentMetrics, self._store.metrics)
         return proxy

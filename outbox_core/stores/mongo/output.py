@@ -11,6 +11,7 @@ from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, split_key
 from outbox_core.common.payload import stored_text, stored_time
+from outbox_core.engine.keys.unique import receipt_key
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_values import StoredValue
@@ -26,6 +27,7 @@ from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.task_data.base import SCAN_S
 from outbox_core.tasks.output.model import End, Position
 from outbox_core.tasks.output.streams import STREAM, owner_of, stored_stream_of
+from outbox_core.tasks.sql.merged import read_receipts
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -64,9 +66,10 @@ class MongoOutputReads:
         query = {**tasks_filter(list(task_ids), None), **_unexpired(estimated_now(self._database))}
         return list(map(StoredEffect, self._find(EFFECTS, query, _TASK_FIELDS)))
 
-    def values(self, keys: Collection[str]) -> Mapping[str, StoredValue]:
-        found = self._find(RESULTS, {"_id": {"$in": list(keys)}}, ["value"])
-        return {one["_id"]: StoredValue(stored_text(one, "value"), "") for one in found}
+    def merged(self, call_ids: Collection[str]) -> Mapping[str, tuple[str, str]]:
+        found = self._find(RESULTS, {"_id": {"$in": list(map(receipt_key, call_ids))}}, ["value"])
+        receipts = {one["_id"]: StoredValue(stored_text(one, "value"), "") for one in found}
+        return read_receipts(receipts, call_ids, None)
 
     def pages_at(self, starts: Collection[Position]) -> Sequence[Page]:
         found = self._find(OUTPUT, {"_id": {"$in": list(map(page_id, starts))}}, None)

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.errors import OutboxError
 
 MAX_VALUE_BYTES = 64 * 1024
@@ -112,8 +111,8 @@ class OutputReads(Protocol):
     def tasks(self, task_ids: Collection[str]) -> Sequence[StoredEffect]:
         """Return the tasks of all tenants that have these ids and have not expired, without their data."""
 
-    def values(self, keys: Collection[str]) -> Mapping[str, StoredValue]:
-        """Return those of the result backend's values that exist."""
+    def merged(self, call_ids: Collection[str]) -> Mapping[str, tuple[str, str]]:
+        """Return the tenant and the id of the task that runs for each of these calls, if it was merged."""
 
     def pages_at(self, starts: Collection[Position]) -> Sequence[Page]:
         """Return the pages that start exactly at these positions."""

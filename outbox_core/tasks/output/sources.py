@@ -6,12 +6,10 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import split_key
-from outbox_core.engine.keys.unique import receipt_key
 from outbox_core.engine.model.outcomes import UNSUCCESSFUL_OUTCOMES
 from outbox_core.engine.model.states import State
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.output.streams import owner_of, stored_stream_of
-from outbox_core.tasks.sql.merged import read_receipts
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -44,8 +42,8 @@ class Sources:
         """By task id and tenant."""
         self._read_ids: set[str] = set()
         self._read(one.task_id for one in wanted)
-        unknown = {receipt_key(one.task_id) for one in wanted if not self._candidates(one)}
-        self._receipts = reads.values(unknown) if unknown else {}
+        unknown = {one.task_id for one in wanted if not self._candidates(one)}
+        self._merged = reads.merged(unknown) if unknown else {}
         self._read(self._resolved(one).task_id for one in wanted)
         found = [task for by_tenant in self._tasks.values() for task in by_tenant.values()]
         owner_ids = [_owner_id(key) for key in map(stored_stream_of, found) if key]
@@ -70,8 +68,11 @@ class Sources:
 
     def _resolved(self, wanted: Wanted) -> Wanted:
         """Return the call that a merged one has become part of, or else the call itself."""
-        merged = read_receipts(self._receipts, [wanted.task_id], wanted.tenant_id).get(wanted.task_id)
-        return wanted._replace(task_id=merged.task_id, tenant_id=merged.tenant_id) if merged else wanted
+        if wanted.task_id not in self._merged:
+            return wanted
+        tenant_id, task_id = self._merged[wanted.task_id]
+        is_other_tenant = wanted.tenant_id not in {None, tenant_id}
+        return wanted if is_other_tenant else wanted._replace(task_id=task_id, tenant_id=tenant_id)
 
     def source(self, wanted: Wanted) -> Source:
         """Return a call's stream. Raises EffectNotFoundError, or InvalidInputError if the tenant is ambiguous."""

@@ -140,3 +140,5 @@ def test_the_id_of_a_merged_call_reads_the_task_that_runs_for_it(app, work, say)
     work()
     app.outbox.store.results.put(receipt_key("merged"), f"default|#task|{result.id}", None)
     assert values(app, app.AsyncResult("merged")) == ["shared"]
+    with pytest.raises(EffectNotFoundError):
+        app.outbox.output_page("merged", tenant="other")
