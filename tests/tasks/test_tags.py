@@ -182,6 +182,13 @@ def test_a_chords_body_and_error_link_inherit_from_its_caller_and_not_from_a_mem
     assert entries(app)["on_error" if fails else "body"] == INHERITED
 
 
+def test_the_error_link_of_a_chord_inherits_the_chords_tags(app, timed):
+    body = define(app, "body").s().on_error(define(app, "on_error", lambda: None).si())
+    chord([define(app, "member", fail).s()], body, app=app).apply_async(tags=USER)
+    timed.work()
+    assert entries(app) == {"member": GIVEN, "on_error": INHERITED}
+
+
 def test_a_retry_keeps_the_tags_and_an_error_link_inherits_them(app, flows):
     task = define(app, "work", fail, autoretry_for=(OSError,), max_retries=2, default_retry_delay=0)
     task.apply_async(tags=USER, link_error=define(app, "on_error", lambda: None).si())

@@ -45,7 +45,7 @@ from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import check_follow_ons
 from outbox_core.tasks.sending.producer import BoundedProducer
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
-from outbox_core.tasks.sending.tags import has_tags, inherited_tags
+from outbox_core.tasks.sending.tags import given_tags, has_tags, inherited_tags
 from outbox_core.tasks.sending.uncommitted import require_committed
 from outbox_core.tasks.serialization import encode_call, encode_message, require_shallow, without_object_ids
 from outbox_core.tasks.steps.errors import encode_error
@@ -66,7 +66,7 @@ SHARED_HEADERS = "outbox_shared_headers"
 """The field of a stored body with the headers in which all members agree."""
 
 CALLERS_TAGS = "outbox_callers_tags"
-"""The field of a stored body with the tags of the task that started the chord. A member's own tags do not reach it."""
+"""The field of a stored body with the tags for it and its error links. A member's own tags do not reach them."""
 
 _T = TypeVar("_T")
 _logger = logging.getLogger("outbox.run")
@@ -178,8 +178,8 @@ class DurableBackend(FailureHooks):
         outer = tuple(dict.fromkeys(member for _mark, member, _body in chord_members(body)))
         started = ChordStarted(chord_id, "", _shape(results), place_of_chord(self.app, chord_id, body), outer)
         fields: dict[str, Any] = {"args": [{**body, "options": dict(body.options)}], "kwargs": {}}
-        if has_tags(body.task) and (tags := inherited_tags()):
-            fields[CALLERS_TAGS] = dict(tags)
+        if has_tags(body.task) and (tags := {**inherited_tags(), **given_tags(body.options)}):
+            fields[CALLERS_TAGS] = tags
         position = len(canvas.calls)
 
         def store() -> None:

@@ -55,16 +55,22 @@ def trace_of_tags(task: Any, options: Mapping[str, Any], *, is_unique: bool) -> 
     A unique call inherits none, because other callers may depend on it. If there are too many, the inherited keys are
     kept, so that the call is still cancelled and erased with its caller.
     """
-    given: dict[str, str] = {}
-    for tags in _given_dicts(options):
-        with suppress(InvalidInputError):  # `check_tags` has reported it.
-            given |= require_tags(tags)
+    given = given_tags(options)
     tags = given if is_unique else {**inherited_tags(), **given}
     if not tags or not has_tags(task.name):
         return {}
     if len(tags) > MAX_TAGS:
         _fail_check(task, f"a call has at most {MAX_TAGS} tags, including those of its caller and its canvas")
     return tags_trace(tags, given)
+
+
+def given_tags(options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the valid tags in a call's options."""
+    given: dict[str, str] = {}
+    for tags in _given_dicts(options):
+        with suppress(InvalidInputError):  # `check_tags` reports it.
+            given |= require_tags(tags)
+    return given
 
 
 def _given_dicts(options: Mapping[str, Any]) -> list[Mapping[Any, Any]]:
