@@ -53,6 +53,7 @@ nav:
       - how-to/steps.md
       - how-to/workflow-rules.md
       - how-to/cancel.md
+      - how-to/tags.md
       - how-to/flow-control.md
       - how-to/periodic.md
   - Events:
