@@ -13,7 +13,7 @@ from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.limits.lines import LONGEST_SLEEP
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.limits.rules import rules_digest
-from outbox_core.engine.limits.turns import Owner
+from outbox_core.engine.limits.turns import LimiterRef
 from outbox_core.engine.model.stored_queues import is_keyed, limiter_key, queue_label
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.limits.reading import declared_quotas
@@ -78,10 +78,10 @@ class _Work:
         name = limiter_key(queue)
         return self._quotas.get(name) or (Quota(name),)
 
-    def owners(self, demand: QueueDemand) -> list[Owner]:
+    def refs(self, demand: QueueDemand) -> list[LimiterRef]:
         """Return the limiters that the work needs."""
         quotas = self._quotas_of(demand.queue)
-        return [Owner(quota, demand.tenant_id, quota.digest_in(demand.charges)) for quota in quotas]
+        return [LimiterRef(quota, demand.tenant_id, quota.digest_in(demand.charges)) for quota in quotas]
 
     def mean_cost(self, demand: QueueDemand, quota: Quota) -> float | None:
         """Estimate what one call costs under a limit, or return None if the calls have no costs."""
@@ -134,7 +134,7 @@ class _Work:
         limiters = self._store.limiters
         overrides = dict(self._whole_controls.overrides)
         holds = dict(self._whole_controls.holds)
-        keys = sorted({owner.key for demand in self.demands for owner in self.owners(demand) if owner.quota.is_divided})
+        keys = sorted({ref.key for demand in self.demands for ref in self.refs(demand) if ref.quota.is_divided})
         for start in range(0, len(keys), _LIMITERS_PER_READ):
             found = limiters.controls_of(keys[start : start + _LIMITERS_PER_READ])
             overrides |= found.overrides
@@ -168,9 +168,9 @@ class _Estimate:
     def add(self, demand: QueueDemand) -> None:
         """Count the processes for one tenant's work in one stored queue."""
         queue = queue_label(demand.queue, self._default_queue)
-        owners = self._work.owners(demand)
-        ready = self._ready_runs(demand, owners)
-        allowed = [ready, *(count for owner in owners for count in self._allowed_starts(demand, owner))]
+        refs = self._work.refs(demand)
+        ready = self._ready_runs(demand, refs)
+        allowed = [ready, *(count for ref in refs for count in self._allowed_starts(demand, ref))]
         if self._tenant_slots:
             allowed.append(self._tenant_slots - self._by_tenant[demand.tenant_id] - demand.running)
         starting = max(min(allowed), 0)
@@ -180,17 +180,17 @@ class _Estimate:
         processes = demand.running + starting
         self.by_queue[queue] += processes
         self._by_tenant[demand.tenant_id] += processes
-        for owner in owners:
-            self._by_limiter[owner.key] += processes
-            self._starting_by_limiter[owner.key] += starting
+        for ref in refs:
+            self._by_limiter[ref.key] += processes
+            self._starting_by_limiter[ref.key] += starting
 
     def _batch_of(self, demand: QueueDemand) -> tuple[int, float]:
         return self._batches.get(limiter_key(demand.queue), (1, 0.0))
 
-    def _ready_runs(self, demand: QueueDemand, owners: Sequence[Owner]) -> int:
+    def _ready_runs(self, demand: QueueDemand, refs: Sequence[LimiterRef]) -> int:
         """Count the due runs, unless a limit is held. A partial batch counts once it has waited long enough."""
         now = self._work.now
-        if any(self._work.controls.hold(*owner).until > now for owner in owners):
+        if any(self._work.controls.hold(*ref).until > now for ref in refs):
             return 0
         batch_size, batch_wait_s = self._batch_of(demand)
         waited_s = (now - demand.since).total_seconds()
@@ -198,13 +198,13 @@ class _Estimate:
             return math.ceil(demand.due / batch_size)
         return demand.due // batch_size
 
-    def _allowed_starts(self, demand: QueueDemand, owner: Owner) -> Iterator[int]:
+    def _allowed_starts(self, demand: QueueDemand, ref: LimiterRef) -> Iterator[int]:
         """Yield how many more runs a limiter's concurrency and rate allow. It is negative if they are exceeded."""
-        quota = self._work.controls.applied(*owner)
+        quota = self._work.controls.applied(*ref)
         if quota.concurrency:
-            yield quota.concurrency - self._by_limiter[owner.key] - demand.running
+            yield quota.concurrency - self._by_limiter[ref.key] - demand.running
         if quota.rate and (cost := self._cost_of_run(demand, quota)):
-            yield self._allowed_by_rate(limiter_key(demand.queue), quota.rate / cost, owner.key)
+            yield self._allowed_by_rate(limiter_key(demand.queue), quota.rate / cost, ref.key)
 
     def _cost_of_run(self, demand: QueueDemand, quota: Quota) -> float:
         cost = self._work.mean_cost(demand, quota)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import threading
+from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_bot_id
+from outbox_core.common.system import retry_transient
 from outbox_core.engine.limits import holds
 from outbox_core.engine.limits.charges import as_cost, cost_of
 from outbox_core.engine.limits.quotas import is_no_rate
@@ -26,6 +28,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
     from outbox_core.store import Store
     from outbox_core.tasks.task import DurableTask
+
+_BOOKING_PATIENCE_S = 60.0
+"""How long an additional cost is retried. No call starts while MongoDB is down, so the rate covers that time too."""
 
 _reporting = threading.Lock()
 _log = logging.getLogger("outbox.run")
@@ -86,7 +91,11 @@ def _own_jobs(task: DurableTask) -> tuple[Job, ...]:
 
 
 def book_cost(task: DurableTask, quota: Quota, jobs: Sequence[Job], cost: float) -> None:
-    """Book the difference from what the run has paid. A write that fails may have been applied, so it counts."""
+    """Book the difference from what the run has paid.
+
+    A write that fails may have been applied. An additional cost is written again, because booking it twice only delays
+    other calls. A refund is not, because a second one would let them exceed the rate.
+    """
     first = jobs[0]
     estimate = cost_of((job.effect.charges for job in jobs), quota.key)
     with _reporting:
@@ -95,8 +104,10 @@ def book_cost(task: DurableTask, quota: Quota, jobs: Sequence[Job], cost: float)
     if not difference:
         return
     limiter_key = quota.limiter_key(first.effect.tenant_id, quota.digest_in(first.effect.charges))
+    write = partial(_store_of(task).limiters.add_cost, limiter_key, difference)
+    patience_s = _BOOKING_PATIENCE_S if difference > 0 else 0.0
     try:
-        _store_of(task).limiters.add_cost(limiter_key, difference)
+        retry_transient(first.clock, first.clock.monotonic() + patience_s, write)
     except OutboxError as error:
         _log.warning("task %s: its cost under the limit %s may not have been booked: %s", task.name, quota.name, error)
 

@@ -17,11 +17,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits import candidates
+from outbox_core.engine.limits.attempt import ClaimAttempt
 from outbox_core.engine.limits.reading import Reading
-from outbox_core.engine.limits.round import Round
 from outbox_core.engine.limits.rules import Rules
 from outbox_core.engine.limits.survey import Source, SurveyRequest
-from outbox_core.engine.limits.turns import Owner
+from outbox_core.engine.limits.turns import LimiterRef
 from outbox_core.engine.model.stored_queues import is_parked, limiter_key, parked_queue
 from outbox_core.engine.pauses.scopes import PauseKind
 
@@ -74,11 +74,11 @@ class Admission:
         self._source = Source(rules.queue, runtime.default_queue)
         self._batch = rules.flow.batch
         self._is_for_lines = is_parked(queue)
-        self.across_tenants = rules.spans_tenants or self._is_for_lines
+        self.across_tenants = rules.chooses_tenants(queue)
         """Whether `claim` chooses the tenants itself."""
         self.queue = parked_queue(rules.queue) if self._is_for_lines and not rules.spans_tenants else rules.queue
         """The stored queue in which the next claim is planned. A claim across tenants reads the due lines anyway."""
-        self.last: Round
+        self.last: ClaimAttempt
         """The last claim, which says what should follow it. `claim` sets it."""
 
     @classmethod
@@ -105,7 +105,7 @@ class Admission:
         """Return the seconds until the holds, the rates, the batch and the turns of other queues allow a start."""
         reading = self._read([tenant_id], 1, ())
         now = reading.now
-        waits = [gate.wait_s for gate in reading.gates]
+        waits = [limit.wait_s for limit in reading.common]
         if self._is_for_lines:
             waits.append((self.store.lines.wake_times().get(self._rules.queue, now) - now).total_seconds())
         elif self._batch and (due := self.store.surveys.waiting(self._source, [tenant_id], self._batch.size, now)):
@@ -138,8 +138,8 @@ class Admission:
         reading = self._read(tenant_ids, wanted, sorted(known or ()))
         served_ids = list(tenant_ids[:1] if self.across_tenants else tenant_ids)
         if if_refused:
-            served_ids = [one for one in served_ids if any(gate.may_have_refused for gate in reading.gates_of(one))]
-        self.last = Round(self.store, self._runtime, self.queue, reading, served_ids)
+            served_ids = [one for one in served_ids if any(limit.may_have_refused for limit in reading.common_to(one))]
+        self.last = ClaimAttempt(self.store, self._runtime, self.queue, reading, served_ids)
         if paused is None:
             paused = self.read_paused_tenants() if self.last.meets_other_tenants else ()
         return self.last.claim(wanted, paused, known, suspects=suspects)
@@ -163,18 +163,18 @@ class Admission:
         if not backlog.had_backlog or self._batch or is_parked(self.queue) or len(backlogged) > _MAX_READ_AHEAD:
             backlogged = ()
         if self.across_tenants:
-            gates = [Owner(quota, tenant_ids[0]) for quota in rules.quotas if not quota.is_divided]
+            common = [LimiterRef(quota, tenant_ids[0]) for quota in rules.quotas if not quota.is_divided]
         else:
-            gates = [Owner(quota, one) for one in tenant_ids for quota in rules.quotas if not quota.per_key]
+            common = [LimiterRef(quota, one) for one in tenant_ids for quota in rules.quotas if not quota.per_key]
         freed = [one for one in backlog.take_freed() if self.across_tenants or one.tenant_id in tenant_ids]
-        owners = {owner.key: owner for owner in (*freed, *gates)}
-        line_keys = [key for key, owner in owners.items() if rules.may_park and owner.quota.is_divided]
+        refs = {ref.key: ref for ref in (*freed, *common)}
+        line_keys = [key for key, ref in refs.items() if rules.may_park and ref.quota.is_divided]
         reads_due_lines = self._is_for_lines or (self.across_tenants and rules.may_park)
-        digest = rules.digest() if reads_due_lines else ""
+        digest = rules.digest if reads_due_lines else ""
         concurrencies = [quota.concurrency for quota in rules.own if quota.concurrency]
         per_tenant = candidates.calls_per_tenant(wanted, len(backlogged) or 1)
         request = SurveyRequest(
-            keys=list(owners),
+            keys=list(refs),
             tenant_ids=None if self.across_tenants else tenant_ids,
             backlogged=backlogged,
             per_tenant=min(per_tenant, _FIRST_BESIDE_LINES) if backlog.had_lines and rules.has_keys else per_tenant,
@@ -183,7 +183,7 @@ class Admission:
             rules=digest if self._is_for_lines or (reads_due_lines and backlog.has_outdated_lines) else "",
             per_line=min(wanted, _MAX_PER_LINE, *concurrencies) + _SPARES_PER_LINE,
         )
-        reading = Reading(self.store.surveys, self._source, rules, request, owners.values(), gates)
+        reading = Reading(self.store.surveys, self._source, rules, request, refs.values(), common)
         backlog.had_backlog = not reading.is_complete
         backlog.had_lines = any(line.first for line in reading.lines.values())
         backlog.has_outdated_lines = bool(digest) and any(line.rules != digest for line in reading.lines.values())

@@ -142,7 +142,7 @@ class AdmittedClaims:
                 wait_s = _RETURNING_GAP_S if self._returning.recent() >= _MAX_RETURNING else 0.0
                 self._returning.note(1)
             if limit.quota.is_divided and not limit.is_slots:
-                self._runtime.backlogs[self._runtime.named_queue(turn.queue)].freed.append(limit.owner)
+                self._runtime.backlogs[self._runtime.named_queue(turn.queue)].freed.append(limit.ref)
             effect = DueEffect(limit.tenant_id, turn.queue, wait_s)
             message = Expected(effect, cause="turn") if wait_s else Expected(effect)
             self._planner.receive(message)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from outbox_core.engine.limits.turns import Owner
+    from outbox_core.engine.limits.turns import LimiterRef
 
 _MAX_FREED = 64
 _BUSY_S = 2.0
@@ -26,7 +26,7 @@ class Backlog:
     """Whether the last claim found parked calls."""
     has_concurrency: bool = False
     """Whether a claim has met a limiter with a concurrency, which an override may have given to one tenant."""
-    freed: deque[Owner] = field(default_factory=lambda: deque(maxlen=_MAX_FREED))
+    freed: deque[LimiterRef] = field(default_factory=lambda: deque(maxlen=_MAX_FREED))
     """The limiters of tenants and keys that have a free permit. The next claim reads them and their lines."""
     searched_to: str | None = None
     """The digest at which the search for other keys continues, or None if no search is in progress."""
@@ -47,7 +47,7 @@ class Backlog:
         """Return whether calls are starting, in which case searches and parking must leave time for them."""
         return now < self.started_at + _BUSY_S
 
-    def take_freed(self) -> list[Owner]:
+    def take_freed(self) -> list[LimiterRef]:
         """Remove and return the `freed` limiters. Another thread may add some meanwhile."""
         return [self.freed.popleft() for _ in range(len(self.freed))]
 

@@ -97,7 +97,7 @@ class Finder:
             due = self._due(group, count)
             known.difference_update(set(group) - due.keys())
             waiting = self._merged(group, due)
-            if any(_is_allowed_its_share(call) for calls in waiting.values() for call in calls):
+            if any(_waits_only_for_whole_limits(call) for calls in waiting.values() for call in calls):
                 return waiting
             del remaining[:size]
             size = group_size(self._batch)
@@ -152,9 +152,9 @@ class Finder:
         self._runtime.controls.note_filling(self._queue, tenant_id, now, wait_s)
         if not wait_s:
             return effects
-        gate = self._reading.gates_of(tenant_id)[0]
-        gate.wait_s = min(gate.wait_s or wait_s, wait_s)
-        gate.is_reserved = True
+        limit = self._reading.common_to(tenant_id)[0]
+        limit.wait_s = min(limit.wait_s or wait_s, wait_s)
+        limit.is_reserved = True
         return ()
 
     def of_other_keys(self) -> list[Candidate]:
@@ -166,7 +166,7 @@ class Finder:
         reading = self._reading
         backlog = self._backlog
         obstacles = (call.behind or call.blocker() for call in reading.calls.values())
-        refusals = Counter(one.owner.quota for one in obstacles if one and one.quota.per_key)
+        refusals = Counter(one.ref.quota for one in obstacles if one and one.quota.per_key)
         if not refusals:
             backlog.searched_to = None
             return []
@@ -189,7 +189,7 @@ class Finder:
         return calls
 
 
-def _is_allowed_its_share(call: Candidate) -> bool:
+def _waits_only_for_whole_limits(call: Candidate) -> bool:
     """Return whether a call waits at most for whole limits."""
     return call.behind is None and not any(limit.quota.is_divided for limit in call.refusing())
 

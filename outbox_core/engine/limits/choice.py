@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from itertools import zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.engine.limits.limiters import RESERVED_FOR, Limiter, Offer, Permit, Ticket
+from outbox_core.engine.limits.limiters import RESERVED_FOR, TURN_KEPT, Limiter, Offer, Permit, Ticket
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -17,7 +17,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.turns import QueueLimit
 
 TICKET_WAIT_S = 0.2
-"""How long a call waits after an older ticket has refused it, because that ticket's holder should start at once."""
+"""The shortest wait of a call that an older ticket has refused. It applies once that ticket's holder can start."""
+
+_LONGEST_TICKET_WAIT_S = 1.0
+"""The longest such wait, because a refund can let the holder start earlier than its ticket says."""
 
 _LAST = datetime.max.replace(tzinfo=UTC)
 
@@ -72,7 +75,7 @@ class Candidate:
     def is_allowed_by(self, limit: QueueLimit, earlier: Sequence[Offer] = ()) -> bool:
         """Return whether one of its limiters allows it to start, after the `earlier` calls of the same claim."""
         limiter = self._view(limit)
-        older = self._older_tickets(limit)
+        older = len(self._older_tickets(limit))
         if older and limit.quota.rate:
             return False
         unreserved_slots = limiter.free_slots(limit.quota) + len(limiter.ahead) - older
@@ -87,6 +90,11 @@ class Candidate:
         """Whether nothing keeps it from starting."""
         return self.behind is None and not self.refusing()
 
+    @property
+    def has_permit(self) -> bool:
+        """Whether its first limiter has granted a permit for it, to this claim or to a concurrent one."""
+        return any(permit.effect_id == self.effect_id for permit in self.limits[0].limiter.permits)
+
     def blocker(self) -> QueueLimit | None:
         """Return the limiter that it waits for: the tenant's or key's that opens last, or else a whole limit's."""
 
@@ -97,8 +105,13 @@ class Candidate:
 
     def wait_in(self, limit: QueueLimit) -> float:
         """Return the seconds until a limiter's hold, rate and tickets allow it to start."""
-        is_reserved = limit.quota.rate and not limit.is_full and self._older_tickets(limit)
-        return max(self._view(limit).wait_s, TICKET_WAIT_S if is_reserved else 0.0)
+        own_s = self._view(limit).wait_s
+        older = self._older_tickets(limit) if limit.quota.rate and not limit.is_full else ()
+        if not older:
+            return own_s
+        holder_starts_at = min(ticket.until for ticket in older) - TURN_KEPT
+        holder_s = (holder_starts_at - limit.limiter.now).total_seconds()
+        return max(own_s, TICKET_WAIT_S, min(holder_s, _LONGEST_TICKET_WAIT_S))
 
     @property
     def wait_s(self) -> float:
@@ -109,13 +122,13 @@ class Candidate:
         """A ticket comes before the turns of other queues."""
         return replace(limit.limiter, ahead=()) if self.ticket(limit) else limit.limiter
 
-    def _older_tickets(self, limit: QueueLimit) -> int:
+    def _older_tickets(self, limit: QueueLimit) -> list[Ticket]:
         limiter = limit.limiter
         if not limiter.tickets:
-            return 0
+            return []
         own = (self.waits_since(limit), self.holder(limit))
         others = [one for one in limiter.tickets if one.holder != self.holder(limit) and one.start <= limiter.now]
-        return sum((ticket.since, ticket.holder) < own for ticket in others)
+        return [ticket for ticket in others if (ticket.since, ticket.holder) < own]
 
 
 class Choice(NamedTuple):

@@ -334,7 +334,7 @@ class LimiterStore(Protocol):
         """
 
     def add_cost(self, key: str, difference: float) -> None:
-        """Add to what a limiter owes now, or subtract from it and wake its lines. It must not be repeated."""
+        """Add to what a limiter owes now, or subtract from it and wake its lines. Each call counts."""
 
     def delete_idle(self) -> int:
         """Delete the documents of tenants and keys that have no permit, debt, hold, override or call.

@@ -56,14 +56,14 @@ def waits_of(
     staying: Sequence[Candidate],
     wake_times: Sequence[datetime],
 ) -> list[Wait]:
-    """Return each tenant's wait for its gates or else for its first call, and the wait for the first line."""
+    """Return each tenant's wait for its common limiters or else for its first call, and the wait for the first line."""
     rules = reading.rules
     lines_s = _shortest((wake_at - reading.now).total_seconds() for wake_at in wake_times)
     waits = []
     if lines_s and not rules.spans_tenants:
         waits.append(Wait(parked_queue(rules.queue), ANY_TENANT, lines_s))
     for tenant_id in tenant_ids:
-        slowest = max(reading.gates_of(tenant_id), key=lambda gate: gate.wait_s, default=None)
+        slowest = max(reading.common_to(tenant_id), key=lambda limit: limit.wait_s, default=None)
         own = [call for call in staying if rules.spans_tenants or call.tenant_id == tenant_id]
         calls_s = _shortest([*(call.wait_s for call in own), lines_s if rules.spans_tenants else 0.0])
         if slowest and slowest.wait_s:

@@ -43,7 +43,7 @@ class Parking:
         self._store = store
         self._reading = reading
         self._queue = reading.source.queue
-        self._rules = reading.rules.digest()
+        self._rules = reading.rules
         self._moving: dict[QueueLimit, list[Row]] = defaultdict(list)
         self.wake_times: list[datetime] = []
         """When the lines that were written or read are due."""
@@ -90,15 +90,15 @@ class Parking:
         reading = self._reading
         source = reading.source
         full = {limit.key: limit for limit in self._moving if not (limit.is_open or self._is_being_filled(limit))}
-        keys = {join_key(one.quota.key, one.owner.digest) for one in full.values() if one.quota.per_key}
+        keys = {join_key(one.quota.key, one.ref.digest) for one in full.values() if one.quota.per_key}
         tenant_ids = {one.tenant_id for one in full.values() if one.wait_s > LONG_WAIT_S}
         if keys:
             rows = reading.surveys.of_keys(source, keys, _BULK, reading.now)
         else:
             rows = reading.surveys.of_tenants(source, tenant_ids, _BULK, reading.now) if tenant_ids else ()
         for row in reading.have_charges(rows):
-            owners = reading.rules.owners(row["tenant_id"], read_charges(row))
-            limit = next((full[owner.key] for owner in owners if owner.key in full), None)
+            refs = reading.rules.refs(row["tenant_id"], read_charges(row))
+            limit = next((full[ref.key] for ref in refs if ref.key in full), None)
             if limit and row["_id"] not in reading.calls and row["tenant_id"] not in paused:
                 self._moving[limit].append(row)
         return len(rows) == _BULK
@@ -127,7 +127,7 @@ class Parking:
         has_other_calls = any(row.get(LINE) for rows in self._moving.values() for row in rows)
         self.has_uncovered_calls = has_other_lines or has_other_calls
         if changes or opened:
-            self._store.change(self._queue, self._rules, changes, opened)
+            self._store.change(self._queue, self._rules.digest, changes, opened)
         if opened:
             calls = {limit.key: rows for limit, rows in self._moving.items()}
             self._store.park(self._queue, calls, reading.now, reading.source.default_queue)
@@ -136,7 +136,7 @@ class Parking:
     def _ends_turn(self, change: LineChange) -> bool:
         now = self._reading.now
         is_later = change.wake_at is None or change.wake_at > now
-        return change.line.rules != self._rules or (change.line.wake_at <= now and is_later)
+        return change.line.rules != self._rules.digest or (change.line.wake_at <= now and is_later)
 
     def _change(self, line: Line, gone: Collection[str]) -> LineChange | None:
         """Return the change to a line whose first calls were read, or None if it needs none."""
@@ -153,7 +153,7 @@ class Parking:
         else:  # A line that was served goes behind the other due ones.
             was_served = len(left) < len(first) or not left
             is_current = line.wake_at <= now and not (was_served and self._reading.may_hide_lines)
-        is_unchanged = is_current and line.has_calls and line.rules == self._rules
+        is_unchanged = is_current and line.has_calls and line.rules == self._rules.digest
         return None if is_unchanged else LineChange(line, wake_at, has_calls=True)
 
     def _emptied(self, line: Line) -> LineChange | None:
@@ -162,7 +162,7 @@ class Parking:
         age = now - line.parked_at
         if not line.first and age > RESERVED_FOR:
             return LineChange(line, None)
-        if not line.has_calls and line.wake_at > now and line.rules == self._rules:
+        if not line.has_calls and line.wake_at > now and line.rules == self._rules.digest:
             return None
         return LineChange(line, now + (RESERVED_FOR if line.first else min(RESERVED_FOR, max(_SOONEST, 3 * age))))
 
@@ -180,6 +180,6 @@ class Parking:
         if not new:
             return
         survey = reading.surveys.limiters(reading.source, [limit.key for limit in new])
-        latest = {limit: QueueLimit(limit.owner, self._queue, survey) for limit in new}
+        latest = {limit: QueueLimit(limit.ref, self._queue, survey) for limit in new}
         relaxed = [old for old, now in latest.items() if self._wake_time(now) < self._wake_time(old) - _RECHECK / 2]
         self._store.wake([line_id(limit.key, self._queue) for limit in relaxed])

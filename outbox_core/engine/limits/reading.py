@@ -8,7 +8,7 @@ from outbox_core.engine.limits.charges import cost_of, read_charges
 from outbox_core.engine.limits.choice import Candidate
 from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.limits.survey import MAX_DUE_LINES
-from outbox_core.engine.limits.turns import Owner, QueueLimit
+from outbox_core.engine.limits.turns import LimiterRef, QueueLimit
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 
@@ -35,10 +35,10 @@ class Reading:
         source: Source,
         rules: Rules,
         request: SurveyRequest,
-        owners: Collection[Owner],
-        gates: Sequence[Owner],
+        refs: Collection[LimiterRef],
+        common: Sequence[LimiterRef],
     ) -> None:
-        """`owners` are those of the request's limiters, and include the `gates`."""
+        """`refs` are those of the request's limiters, and include the `common` ones."""
         self.surveys = surveys
         self.source = source
         self.rules = rules
@@ -54,22 +54,22 @@ class Reading:
         """The effects that lack a key or a cost, by id."""
         self.is_complete = self.first.is_complete
         """Whether no due effect that is not parked can be hidden behind those that were read."""
-        self._add(self.first, owners)
-        self.gates = [self.limits[owner.key] for owner in gates]
+        self._add(self.first, refs)
+        self.common = [self.limits[ref.key] for ref in common]
         """The limiters that all the effects of a tenant need, and that are known before any effect is read."""
 
-    def _add(self, survey: Survey, owners: Iterable[Owner]) -> None:
-        for owner in owners:
-            limit = QueueLimit(owner, self.source.queue, survey)
-            self.limits[owner.key] = limit
+    def _add(self, survey: Survey, refs: Iterable[LimiterRef]) -> None:
+        for ref in refs:
+            limit = QueueLimit(ref, self.source.queue, survey)
+            self.limits[ref.key] = limit
             self.permitted_ids.update(permit.effect_id for permit in limit.limiter.permits)
         taken = (row for row in survey.permitted.values() if row.get("state") != State.PENDING)
         self.permitted_ids.update(row["_id"] for row in taken)
         self.lines = {**survey.lines, **self.lines}
 
-    def gates_of(self, tenant_id: str) -> list[QueueLimit]:
-        """Return the gates that all of a tenant's effects need."""
-        return [gate for gate in self.gates if not gate.quota.per_tenant or gate.tenant_id == tenant_id]
+    def common_to(self, tenant_id: str) -> list[QueueLimit]:
+        """Return the common limiters that all of a tenant's effects need."""
+        return [limit for limit in self.common if not limit.quota.per_tenant or limit.tenant_id == tenant_id]
 
     @property
     def may_hide_lines(self) -> bool:
@@ -98,20 +98,20 @@ class Reading:
 
     def candidates(self, runs: Sequence[Sequence[Row]], *, suspects: bool = True) -> list[Candidate]:
         """Return the runs, each a call or a batch, that have no permit. This reads the limiters that are new."""
-        owners = [self.rules.owners(rows[0]["tenant_id"], read_charges(rows[0])) for rows in runs]
-        new = {owner.key: owner for own in owners for owner in own if owner.key not in self.limits}
+        refs = [self.rules.refs(rows[0]["tenant_id"], read_charges(rows[0])) for rows in runs]
+        new = {ref.key: ref for own in refs for ref in own if ref.key not in self.limits}
         if new:
             self._add(self.surveys.limiters(self.source, new), new.values())
         found = []
-        for rows, own in zip(runs, owners, strict=True):
+        for rows, own in zip(runs, refs, strict=True):
             row = max(rows, key=lambda row: str(row["_id"]))
             is_skipped = not suspects and StoredEffect(row).is_suspect
             if not is_skipped and not any(one["_id"] in self.permitted_ids for one in rows):
                 found.append(self.calls.setdefault(row["_id"], self._candidate(row, rows, own)))
         return found
 
-    def _candidate(self, row: Row, rows: Sequence[Row], owners: Collection[Owner]) -> Candidate:
-        limits = [self.limits[owner.key] for owner in owners]
+    def _candidate(self, row: Row, rows: Sequence[Row], refs: Collection[LimiterRef]) -> Candidate:
+        limits = [self.limits[ref.key] for ref in refs]
         charges = list(map(read_charges, rows))
         costs = {limit.key: cost_of(charges, limit.quota.key) for limit in limits}
         call = Candidate(row=row, rows=rows, limits=limits, costs=costs, line=row.get(LINE, ""))

@@ -32,8 +32,8 @@ def note_freed(runtime: EngineRuntime, effect: Effect) -> None:
     """Have the next claim read the lines of the limiters whose permits an effect has freed, and announce that claim."""
     rules = Rules(runtime, effect.queue)
     if rules.may_park:
-        owners = rules.owners(effect.tenant_id, effect.charges)
-        runtime.backlogs[rules.queue].freed.extend(owner for owner in owners if owner.quota.is_divided)
+        refs = rules.refs(effect.tenant_id, effect.charges)
+        runtime.backlogs[rules.queue].freed.extend(ref for ref in refs if ref.quota.is_divided)
     hint_permit(runtime.hints, effect.tenant_id, effect.queue)
 
 
@@ -72,12 +72,12 @@ def unused_by(runtime: EngineRuntime, job: Job, since: datetime, *, ends_permits
     effect = job.effect
     effect_ids = [effect.effect_id] if ends_permits else []
     unused = []
-    for owner in Rules(runtime, effect.queue).owners(effect.tenant_id, effect.charges):
-        quota = runtime.controls.stored.applied(owner.quota)
+    for ref in Rules(runtime, effect.queue).refs(effect.tenant_id, effect.charges):
+        quota = runtime.controls.stored.applied(ref.quota)
         may_have_rate = quota.rate or (quota.is_divided and quota.limits)  # A tenant's override is not known here.
         cost = cost_of([effect.charges], quota.key) if may_have_rate and quota.key != TENANT_LIMIT else 0.0
         if cost or effect_ids:
-            unused.append(Unused(owner.key, job.claim_id, effect_ids, cost, since))
+            unused.append(Unused(ref.key, job.claim_id, effect_ids, cost, since))
     return unused
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits.limiters import TENANT_LIMIT
 from outbox_core.engine.limits.quotas import Quota
-from outbox_core.engine.limits.turns import Owner
+from outbox_core.engine.limits.turns import LimiterRef
 from outbox_core.engine.model.stored_queues import is_parked, limiter_key, task_of, unparked_queue
 from outbox_core.engine.runtime import unlimited_quota
 
@@ -48,6 +48,10 @@ class Rules:
         """Whether the calls of different tenants can need the same limiter."""
         return any(not quota.per_tenant for quota in self.own)
 
+    def chooses_tenants(self, queue: str) -> bool:
+        """Return whether a claim in this form of the queue, parked or not, chooses the tenants itself."""
+        return self.spans_tenants or is_parked(queue)
+
     @property
     def has_keys(self) -> bool:
         """Whether a limit is per key."""
@@ -63,12 +67,13 @@ class Rules:
         """Whether one limit without keys or costs decides, so that a wait cannot end earlier than computed."""
         return len(self.own) <= 1 and not self.flow.has_charges
 
-    def owners(self, tenant_id: str, charges: Charges) -> list[Owner]:
+    def refs(self, tenant_id: str, charges: Charges) -> list[LimiterRef]:
         """Return the limiters from which an effect needs permits."""
-        return [Owner(quota, tenant_id, quota.digest_in(charges)) for quota in self.quotas]
+        return [LimiterRef(quota, tenant_id, quota.digest_in(charges)) for quota in self.quotas]
 
+    @cached_property
     def digest(self) -> str:
-        """Return a text that changes when the code or an override of a whole limit may end the wait of a line."""
+        """A text that changes when the code or an override of a whole limit may end the wait of a line."""
         return rules_digest(self.own, self._controls.stored)
 
 

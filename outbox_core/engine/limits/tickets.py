@@ -35,7 +35,13 @@ def reserved_turns(waiting: Sequence[Candidate], unneeded: Iterable[QueueLimit])
 
 
 def new_tickets(waiting: Sequence[Candidate], started: Sequence[Candidate]) -> dict[str, Ticket]:
-    """Return the tickets to write, by the keys of their limiters. Only a limiter's oldest call gets one."""
+    """Return the tickets to write, by the keys of their limiters. Only a limiter's oldest call gets one.
+
+    A claim that has lost its calls to a concurrent one writes none. It would renew the tickets that the other claim has
+    just used, and that claim writes the next ones.
+    """
+    if not started and any(call.has_permit for call in waiting):
+        return {}
     tickets: dict[str, Ticket] = {}
     seen: set[str] = set()
     for call in sorted(waiting, key=lambda call: call.row["not_before"]):

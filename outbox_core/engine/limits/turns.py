@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.survey import Survey
 
 
-class Owner(NamedTuple):
+class LimiterRef(NamedTuple):
     """A limit as the code has it, with the tenant and the digest that choose one of its limiters."""
 
     quota: Quota
@@ -51,12 +51,12 @@ class NextTurn:
 class QueueLimit:
     """One limiter, as one stored queue sees it during one claim. If all tenants share it, `tenant_id` is any one."""
 
-    def __init__(self, owner: Owner, queue: str, survey: Survey) -> None:
-        self.owner = owner
-        self.quota = quota = survey.controls.applied(*owner)
+    def __init__(self, ref: LimiterRef, queue: str, survey: Survey) -> None:
+        self.ref = ref
+        self.quota = quota = survey.controls.applied(*ref)
         self.queue = queue
-        self.tenant_id = owner.tenant_id
-        self.key = owner.key
+        self.tenant_id = ref.tenant_id
+        self.key = ref.key
         self.is_slots = quota.key == TENANT_LIMIT
         stored = survey.limiters[self.key]
         rows = survey.permitted
@@ -67,7 +67,7 @@ class QueueLimit:
         """Whether this claim has requested permits."""
         self.is_held_for_all = survey.controls.hold(quota).until > stored.now
         """Whether a hold applies to the whole limit."""
-        self.note(stored.current(quota, survey.controls.hold(*owner), self._ended))
+        self.note(stored.current(quota, survey.controls.hold(*ref), self._ended))
         self.is_claiming = any(rows[one.effect_id].get("claim_id") != one.claim_id for one in self.limiter.permits)
         """Whether another claim has a permit, but has not claimed its effect yet."""
 

@@ -153,16 +153,30 @@ def test_a_cost_needs_one_of_the_tasks_limits_with_a_rate(tokens):
         task.report_cost(narrow, 1)
 
 
-def test_a_lost_response_neither_fails_the_task_nor_books_twice(tokens, kit, monkeypatch, caplog):
+def failing_once(monkeypatch, *, is_applied):
     add_cost = MongoLimiters.add_cost
+    errors = [TransientError("timed out")]
 
-    def losing_response(*args):
-        add_cost(*args)
-        raise TransientError("timed out")
+    def failing(*args):
+        if is_applied or not errors:
+            add_cost(*args)
+        if errors:
+            raise errors.pop()
 
-    monkeypatch.setattr(MongoLimiters, "add_cost", losing_response)
+    monkeypatch.setattr(MongoLimiters, "add_cost", failing)
+
+
+def test_an_additional_cost_is_booked_after_a_failed_write(tokens, kit, monkeypatch):
+    failing_once(monkeypatch, is_applied=False)
     tokens.task(lambda self, _user: [self.report_cost(tokens.limit, 30) for _ in range(2)]).delay("a")
     assert tokens.next_start("a") == 30
+    kit.assert_delivered("ask")
+
+
+def test_a_refund_whose_response_is_lost_neither_fails_the_task_nor_is_repeated(tokens, kit, monkeypatch, caplog):
+    failing_once(monkeypatch, is_applied=True)
+    tokens.task(lambda self, _user: [self.report_cost(tokens.limit, 8) for _ in range(2)]).delay("a")
+    assert tokens.next_start("a") == 8
     kit.assert_delivered("ask")
     assert "its cost under the limit tokens may not have been booked: timed out" in caplog.text
 

@@ -13,6 +13,7 @@ from outbox_core.engine.limits.refunds import note_freed
 from outbox_core.engine.limits.upkeep import sweep_limits
 from outbox_core.engine.model.stored_queues import left_queue, parked_queue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.errors import TransientError
 from tests.engine.limits.keyed import Keyed, by_key
 from tests.harness.faults import Death, Fault, FaultyStore, When
 
@@ -157,6 +158,15 @@ def test_a_call_that_lacks_its_key_gets_no_permit(hourly):
     (task_id,) = hourly.put("fetch")
     assert hourly.run("fetch") == []
     assert hourly.harness.row(f"acme|#task|{task_id}")["queue"] == left_queue("", "fetch")
+
+
+def test_a_call_that_lacks_its_key_is_moved_although_parking_fails(hourly, caplog):
+    hourly.put("fetch", hosts="busy")
+    (task_id,) = hourly.put("fetch")
+    failure = Fault("lines.change", When.BEFORE, TransientError)
+    assert hourly.claim("fetch", store=FaultyStore(hourly.store, failure)) is None
+    assert hourly.harness.row(f"acme|#task|{task_id}")["queue"] == left_queue("", "fetch")
+    assert "could not be parked" in caplog.text
 
 
 def test_the_sweep_gives_a_line_to_parked_calls_without_one(hourly):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import logging
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits.candidates import Finder
@@ -18,7 +19,7 @@ from outbox_core.engine.model.stored_queues import is_parked, left_queue, task_o
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from outbox_core.engine.limits.choice import Candidate
     from outbox_core.engine.limits.reading import Reading
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineStore
+
+_log = logging.getLogger("outbox.dispatcher")
 
 _SOONEST_S = 0.001
 _SEARCH_GAP = 4
@@ -36,7 +39,7 @@ _BULK_GAP_WHEN_BUSY = 9
 """While calls start, the gap after parking in bulk is this multiple of its duration. Otherwise the two are equal."""
 
 
-class Round:
+class ClaimAttempt:
     """One claim for some tenants in `queue`. If it chooses the tenants itself, one tenant stands for all of them.
 
     Its public attributes say what should follow it.
@@ -51,14 +54,15 @@ class Round:
         self._reading = reading
         self._rules = reading.rules
         self._backlog = runtime.backlogs[self._rules.queue]
-        self._chooses_tenants = self._rules.spans_tenants or is_parked(queue)
+        self._chooses_tenants = self._rules.chooses_tenants(queue)
         self._tenant_ids = tenant_ids
         self._open_ids = [one for one in tenant_ids if self._is_open(one)]
         self._closed_ids = [one for one in tenant_ids if one not in self._open_ids and self._needs_calls(one)]
         self._calls: list[Candidate] = []
         """The calls that it may start, in order."""
         self._started: list[Candidate] = []
-        self._was_beaten = False
+        self._lost_race = False
+        """Whether a concurrent claim has taken its calls, although the limits may allow others."""
         self._needs_search = False
         self._found: list[Candidate] | None = None
         """The calls of other keys, if it has searched for them."""
@@ -72,7 +76,7 @@ class Round:
     @property
     def limits(self) -> list[QueueLimit]:
         """The limiters that it has used. They say which queue's turn is next."""
-        skipped = {gate for gate in self._reading.gates if gate.tenant_id not in self._tenant_ids}
+        skipped = {limit for limit in self._reading.common if limit.tenant_id not in self._tenant_ids}
         return [limit for limit in self._reading.limits.values() if limit not in skipped]
 
     @property
@@ -81,18 +85,18 @@ class Round:
         return bool(self._open_ids or self._closed_ids) and (self._chooses_tenants or self._rules.has_keys)
 
     def _is_open(self, tenant_id: str) -> bool:
-        """Return whether a tenant's gates may allow a start. With tickets, that depends on the call."""
-        gates = self._reading.gates_of(tenant_id)
-        if self._rules.flow.batch and any(gate.is_claiming for gate in gates if not gate.is_slots):
+        """Return whether a tenant's common limiters may allow a start. With tickets, that depends on the call."""
+        common = self._reading.common_to(tenant_id)
+        if self._rules.flow.batch and any(limit.is_claiming for limit in common if not limit.is_slots):
             return False
-        return all(gate.is_open or (gate.limiter.tickets and not gate.is_full) for gate in gates)
+        return all(limit.is_open or (limit.limiter.tickets and not limit.is_full) for limit in common)
 
     def _needs_calls(self, tenant_id: str) -> bool:
         """Return whether the calls of a tenant that cannot start must be read, to reserve a turn or to park them."""
-        closed = [gate for gate in self._reading.gates_of(tenant_id) if not gate.is_open]
-        waits_long = any(gate.quota.is_divided and gate.wait_s > LONG_WAIT_S for gate in closed)
+        closed = [limit for limit in self._reading.common_to(tenant_id) if not limit.is_open]
+        waits_long = any(limit.quota.is_divided and limit.wait_s > LONG_WAIT_S for limit in closed)
         parks = waits_long and self._rules.may_park
-        reserves = any(gate.reserve_until() for gate in closed)
+        reserves = any(limit.reserve_until() for limit in closed)
         return parks or reserves or len(self._rules.own) > 1
 
     def claim(self, wanted: int, paused: Collection[str], known: set[str] | None, *, suspects: bool) -> Claim | None:
@@ -111,15 +115,15 @@ class Round:
 
     def _find(self, finder: Finder, wanted: int, known: set[str] | None) -> list[Candidate]:
         open_ids = self._open_ids[:wanted]
-        gates = self._reading.gates
+        common = self._reading.common
         if is_parked(self._queue):
             return finder.of_lines()
         if not self._chooses_tenants:
             found = finder.of_tenants([*open_ids, *self._closed_ids], wanted)
             calls = [call for call in found if call.tenant_id in open_ids]
         elif open_ids or len(self._rules.own) == 1:
-            last_tenant = gates[0].limiter.last_tenant if gates else self._backlog.last_tenant
-            count = min((gate.most_starts(wanted) for gate in gates), default=wanted)
+            last_tenant = common[0].limiter.last_tenant if common else self._backlog.last_tenant
+            count = min((limit.most_starts(wanted) for limit in common), default=wanted)
             calls = finder.of_next_tenants(last_tenant, max(1, count), known)
         else:
             calls = finder.of_sample()
@@ -163,7 +167,7 @@ class Round:
         has_rate_left = claim is not None and any(limit.quota.rate for limit in refunded)
         # Without spares, a concurrent claim can take all the chosen calls although the limits allow others.
         may_allow_others = not (permitted or choice.spares or self._rules.is_plain or is_batch)
-        self._was_beaten = has_rate_left or may_allow_others
+        self._lost_race = has_rate_left or may_allow_others
         return claim
 
     def _claim_permitted(self, calls: Sequence[Candidate], claim_id: str) -> Claim:
@@ -185,12 +189,12 @@ class Round:
 
     def _may_succeed(self, tenant_id: str, claim: Claim | None) -> bool:
         """Return whether another claim for a tenant that was open may succeed at once."""
-        if self._was_beaten or self.has_hidden_calls:
+        if self._lost_race or self.has_hidden_calls:
             return True
         own = (call for call in self._calls if self._chooses_tenants or call.tenant_id == tenant_id)
         has_calls = any(call in self._started or call.can_start for call in own)
-        gates = self._reading.gates_of(tenant_id)
-        is_open = all(gate.is_open for gate in gates)
+        common = self._reading.common_to(tenant_id)
+        is_open = all(limit.is_open for limit in common)
         if claim is None or not (has_calls and is_open):
             return False
         return self._may_have_open_keys() if self._reading.lines else self._may_have_more(tenant_id)
@@ -222,22 +226,31 @@ class Round:
         waiting = [call for call in reading.calls.values() if call not in self._started]
         parking = Parking(self._store.lines, reading)
         staying = parking.add(waiting)
-        with suppress(TransientError):  # The claimed effects must reach their worker.
-            self._reserve(waiting)
-            self._park(parking, paused)
-            self._exempt_lacking()
+        self._try(partial(self._reserve, waiting), "reserve their turns")
+        self._try(partial(self._park, parking, paused), "be parked")
+        self._try(self._exempt_lacking, "get their keys and costs")
         note_waits(self._runtime, reading)
         waiting_ids = list(filter(self._may_have_more, self._tenant_ids))
         self.waits += waits_of(reading, self._queue, waiting_ids, staying, parking.wake_times)
+
+    def _try(self, write: Callable[[], None], purpose: str) -> None:
+        """Make a write that the next claim repeats if it fails. The claimed effects must still reach their worker."""
+        try:
+            write()
+        except TransientError as error:
+            text = f"the waiting calls of {self._rules.queue} could not {purpose}"
+            if self._runtime.log_throttle.is_time(text, self._runtime.clock.monotonic()):
+                _log.warning("%s: %s", text, error)
 
     def _reserve(self, waiting: Sequence[Candidate]) -> None:
         usable = (call for call in self._calls if call in self._started or call.can_start)
         needed = {limit for call in usable for limit in call.limits}
         reading = self._reading
-        gates = [gate for gate in reading.gates if gate.tenant_id in self._open_ids or not gate.quota.per_tenant]
+        common = [limit for limit in reading.common if limit.tenant_id in self._open_ids or not limit.quota.per_tenant]
         considered = {limit for call in reading.calls.values() for limit in call.limits}
-        freed = [one for one in self.limits if one not in reading.gates and one not in considered]
-        unneeded = [one for one in (*gates, *freed) if one in self.limits and one.is_open and one not in needed]
+        limits = self.limits
+        freed = [one for one in limits if one not in reading.common and one not in considered]
+        unneeded = [one for one in (*common, *freed) if one in limits and one.is_open and one not in needed]
         turns = reserved_turns(waiting, unneeded)
         tickets = new_tickets(waiting, self._started)
         if turns or tickets:
