@@ -76,6 +76,35 @@ def preorder(self, order):
     self.step.wait_for("in stock")
 
 
+@app.task(name="shop.look_up", bind=True)
+def look_up(self, source, turn):
+    time.sleep(0.05)
+    self.output.write({"source": source, "matches": turn % 3})
+    return turn % 3
+
+
+@app.task(name="shop.assistant", bind=True)
+def assistant(self, question):
+    def think(turn):
+        for word in f"Step {turn} for '{question}': I will check the orders and the stock.".split():
+            self.output.write(f"{word} ")
+            time.sleep(0.02)
+
+    for turn in range(1, 9):
+        self.step.run("model", think, turn)
+        if turn in {3, 8}:
+            self.step.wait_for("approval")
+        self.step.call("tools", group(look_up.s(source, turn) for source in ("orders", "stock")))
+
+
+def start_assistants():
+    """Leave a customer's agents waiting in their third and last turns."""
+    for number, question in enumerate(("Where is order 17?", "Can I return order 12?"), 1):
+        assistant.apply_async((question,), task_id=f"chat-{number}", tenant="acme", tags={"user": 42, "plan": "pro"})
+    outbox.signal("chat-1", "approval", "yes", tenant="acme")
+    wait_until(lambda: outbox.find_tasks(step="approval #2").page().tasks, 120, "the last turn")
+
+
 def cancel_preorder():
     """Cancel a workflow that waits, and wait until its last undo has ended."""
     preorder.apply_async((31,), task_id="preorder-31", tenant="acme")
@@ -86,12 +115,14 @@ def cancel_preorder():
 
 if __name__ == "__main__" and sys.argv[1:] == ["undo"]:
     cancel_preorder()
+elif __name__ == "__main__" and sys.argv[1:] == ["agent"]:
+    start_assistants()
 elif __name__ == "__main__":
     for order in (17, 18, 19):
-        fulfil.apply_async((order,), task_id=f"fulfil-{order}", tenant="acme")
+        fulfil.apply_async((order,), task_id=f"fulfil-{order}", tenant="acme", tags={"user": 25 + order})
     for order in range(101, 221):
         tenant = "acme" if order % 3 else "globex"
-        charge_card.apply_async((order, 25), tenant=tenant)
+        charge_card.apply_async((order, 25), tenant=tenant, tags={"user": order % 67})
         send_reminder.apply_async((order,), countdown=86_400, tenant=tenant)
         outbox.publish("order.placed", {"order": order}, subject=order, event_id=f"order-{order}", tenant=tenant)
         if order == 150:

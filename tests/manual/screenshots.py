@@ -24,11 +24,15 @@ PAGES = {
 }
 """Each image's path, and a text that its page has once it is complete."""
 
+AGENT_PAGES = {
+    "workflows": ("outbox/workflows?tag=user=42", "shop.assistant"),
+    "output": ("outbox/task?id=chat-1", "Step 8"),
+}
 UNDO_PAGES = {"undo": ("outbox/task?id=preorder-31", "was not completely undone")}
 """These are made last, so that the failed undo is not in the other images."""
 
 MAX_HEIGHT = 880
-OWN_HEIGHTS = {"workflow": 960, "undo": 1_080}
+OWN_HEIGHTS = {"workflow": 990, "undo": 1_080, "output": 1_500}
 
 
 def save_pages(chromium, url, pages):
@@ -51,7 +55,7 @@ def main():
         stack.start(before_programs=apply_schema)
         try:
             environment = {**os.environ, **stack.client_environment}
-            for arguments, pages in (((), PAGES), (("undo",), UNDO_PAGES)):
+            for arguments, pages in (((), PAGES), (("agent",), AGENT_PAGES), (("undo",), UNDO_PAGES)):
                 subprocess.run([sys.executable, "-m", APP.name, *arguments], env=environment, check=True)
                 save_pages(chromium, stack.flower_url, pages)
         finally:

@@ -31,8 +31,8 @@ def shows(what, pattern):
 
 STRETCH = Reason("first 1,000 keys", {"operations.tasks.reading.FIRST_STRETCH": 60})
 PAGE = Reason(
-    "stops after 0.25 s with a cursor",
-    {**STRETCH.constants, "operations.tasks.query.SEARCH_S": 0},
+    "stops after a limited time with a cursor",
+    {**STRETCH.constants, "operations.tasks.query.SEARCH_S": 0, "flower.listing._SEARCH_S": 0},
     says=r'--after|rel="next"|after=',
 )
 FULL_PAGE = Reason("reads until it has a page, and says how many", PAGE.constants, counts=r'"looked": ?(\d+)')
