@@ -80,6 +80,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/steps/errors.py",
     "outbox_core/tasks/undo/calling.py",
     "outbox_core/telemetry/otel.py",
+    "outbox_core/webhook/secrets.py",
     "outbox_core/worker/celery/beat.py",
     "outbox_core/worker/celery/failed_start.py",
     "outbox_core/worker/celery/feeder.py",
