@@ -9,6 +9,7 @@ from pymongo.errors import OperationFailure, ServerSelectionTimeoutError
 from outbox_core import AccessDeniedError
 from outbox_core.dev import EmbeddedMongo
 from tests.deploy.site import HOSTED
+from tests.deploy.tagged_runs import TaggedRuns
 from tests.stores.mongo.test_database_access import AuthenticatedMongo
 from tests.waiting import wait_until
 
@@ -114,6 +115,18 @@ def test_each_role_does_its_job_and_is_refused_the_rest(site, urls):
             for operation, name in map(str.split, refused):
                 with pytest.raises(OperationFailure, match="not authorized"):
                     OPERATIONS[operation](client.outbox[name])
+
+
+def test_each_role_does_its_part_with_tags_and_output(site, urls):
+    site.database.client.admin.command({"createUser": "eraser", "pwd": "secret", "roles": ["outbox-eraser"]})
+    runs = TaggedRuns(site, urls["application"], urls["worker"])
+    runs.check_reading(urls["monitor"])
+    with MongoClient(urls["application"]) as client:
+        for operation in ("insert", "update", "delete"):
+            with pytest.raises(OperationFailure, match="not authorized"):
+                OPERATIONS[operation](client.outbox.task_output)
+    runs.check_erasure(urls["root"].replace("//root:", "//eraser:"))
+    runs.check_expiry([site.database.client])
 
 
 @pytest.mark.soak

@@ -17,6 +17,7 @@ from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo.abandoned import driver_info
 from outbox_core.stores.mongo.admin import SHARD_KEYS
 from tests.deploy.site import HOSTED, add_fetch
+from tests.deploy.tagged_runs import TaggedRuns
 from tests.stores.mongo.test_query_plans import profiled
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
@@ -200,6 +201,20 @@ def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_no_task(
     assert (merged.id, late.duplicate) == (held.id, False)
     assert shards[1].trigger_effects.find_one({"event_id": held.id})["merged_calls"] == 2
     assert shards[1].trigger_effects.find_one({"event_id": late.id})["state"] == "pending"
+
+
+def test_tags_and_output_are_read_erased_and_expired_on_two_shards(site, shards):
+    site.run("outbox", "schema", "--shard")
+    admin = site.database.client.admin
+    for name in ("outbox.trigger_effects", "outbox.task_output"):
+        admin.command("split", name, middle={"tenant_id": "m"})
+        admin.command("moveChunk", name, find={"tenant_id": "z"}, to="two")
+    url = site.env["OUTBOX_MONGO_URL"]
+    runs = TaggedRuns(site, url, url)
+    runs.check_reading(url)
+    assert [shard.task_output.distinct("tenant_id") for shard in shards] == [["a"], ["z"]]
+    runs.check_erasure(url)
+    runs.check_expiry([shard.client for shard in shards])
 
 
 @pytest.mark.soak

@@ -1,6 +1,7 @@
 """Upgrades of the outbox and of MongoDB."""
 
 import os
+import shutil
 
 import psutil
 import pytest
@@ -8,7 +9,10 @@ from pymongo import MongoClient
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
+from tests.acceptance import writers
+from tests.acceptance.stack import ROOT
 from tests.deploy.site import HOSTED
+from tests.deploy.tagged_runs import WRITING
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -116,6 +120,33 @@ def test_a_rolling_upgrade_under_load_commits_every_effect_once(site, release, a
         upgrade.await_work_by(first, second)
         upgrade.stop_old_sender()
     upgrade.assert_all_ran_once(expected, first, second)
+
+
+@pytest.mark.promise("O08")
+def test_a_worker_without_output_runs_tagged_calls_and_fails_those_that_write(site):
+    old = extract(site, RELEASES["0.6.0"])
+    for path in ("tests/acceptance/writers.py", "tests/deploy/writing_application.py"):
+        shutil.copy(ROOT / path, old["cwd"] / path)
+    site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
+    site.run("outbox", "schema")
+    writers.register(site.tally.app)
+    tasks, outbox = site.tally.app.tasks, site.outbox
+
+    def found(state):
+        return [task.name for task in outbox.find_tasks(tags={"user": 42}, state=state)]
+
+    old_worker = site.worker(app=WRITING, **old)
+    tasks["silent"].apply_async(tags={"user": 42})
+    report = tasks["report"].apply_async(tags={"user": 42})
+    wait_until(lambda: (found("succeeded"), found("failed")) == (["silent"], ["report"]), 90, "the old worker")
+    assert "'output'" in outbox.task(report.id).task.error
+    assert list(outbox.output(report.id)) == []
+    old_worker.stop()
+
+    site.worker(app=WRITING)
+    outbox.find_tasks(report.id).change("retry", by="me", why="test")
+    assert [item.value for item in outbox.output(report.id)] == writers.REPORT
+    assert found("succeeded").count("section") == 2
 
 
 @pytest.mark.soak_variants
