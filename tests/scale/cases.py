@@ -68,6 +68,8 @@ _READING = [
     Case("tasks show body"),
     Case("tasks show unknown", status=1),
     Case("tasks show 00000000-0000-5000-8000-000000000000", LAUNCHES, status=1),
+    Case("tasks output suspended"),
+    Case("tasks output done-1 --follow"),
     Case("tasks check --yes", PROGRESS),
     Case("tasks check --name approve --yes"),
     Case("tasks paused"),

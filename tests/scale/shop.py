@@ -21,6 +21,7 @@ def build():
         raise DefinitiveError("declined")
 
     def approve(self):
+        self.output.write("checking")
         self.step.run("check", int)
         return self.step.wait_for("approval")
 
