@@ -48,6 +48,7 @@ nav:
   - Write tasks:
       - how-to/tasks.md
       - how-to/async.md
+      - how-to/output.md
       - how-to/batches.md
       - how-to/canvas.md
       - how-to/steps.md

@@ -448,6 +448,21 @@ def orders(code):
             assert len(test.events("order.shipped")) == 1
 
 
+@scenario("docs/how-to/output.md", "answer")
+def streamed_answer(code):
+    sys.modules["service"] = SimpleNamespace(current_user=int, generate=lambda prompt: prompt.split()[:2])
+    run(code)
+    for test in rounds():
+        with test:
+            result = shop.answer.delay("why?")
+            test.run_to_the_end()
+            assert result.get() == "Writethis"
+            parts = {}
+            for item in shop.outbox.output(result.id):
+                parts[item.part] = item.value if item.is_first else parts[item.part] + item.value
+            assert list(parts.values()) == ["Outlinean", "Writethis"]
+
+
 @scenario("examples/shop/tasks.py", "fulfil")
 def shop_example(code):
     order_id = ObjectId()
