@@ -98,6 +98,10 @@ def _sizing(label: str, case: str, figure: str) -> Row:
     return Row(label, case, _figures(f"outbox/{figure}", f"outbox/{figure}"))
 
 
+def _output(label: str, path: str) -> Row:
+    return Row(label, "output", _figures(path, path))
+
+
 def _beside_batch(label: str, other: str, ours: str = "batch") -> Row:
     return Row(label, "batches", _figures(ours, other), HIGHER)
 
@@ -215,6 +219,13 @@ _AWAITING = (
     Row("From `adelay` to the start", "awaiting", _counts("start", "start")),
     Row("From the end to the return of `aget`", "awaiting", _counts("return", "return")),
 )
+_OUTPUT = (
+    _output("Documents stored a second, one writer", "one-writer/documents"),
+    _output("Median delay, one writer, s", "one-writer/delay"),
+    _output("Median delay, 8 writers of one stream, s", "eight-writers/delay"),
+    _output("Commands a second, 1,000 readers of one stream", "one-stream/commands"),
+    _output("Commands a second, 1,000 readers of 1,000 streams", "many-streams/commands"),
+)
 _EVENTS = (
     _beside_celery("Backlog of 100 ms bots, 16 processes, events/s", "backlog-bots", HIGHER),
     _beside_celery("Backlog of no-op bots, events/s", "backlog-events", HIGHER),
@@ -238,6 +249,7 @@ TABLES = {
     "batches": (("No-op jobs/s", _OURS, "Other", "Ratio"), _BATCHES),
     "async": (("Coroutines of 1 s", _OURS, "Other", "Ratio"), _ASYNC),
     "awaiting": (("One task on an idle worker", "ms"), _AWAITING),
+    "output": (("Output", "Measured"), _OUTPUT),
     "events": (("Workload", _OURS, "Baseline", "Ratio"), _EVENTS),
 }
 """The columns and rows of each block of the page."""

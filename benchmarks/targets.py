@@ -269,6 +269,15 @@ TARGETS = (
         Target(f"start beside 10,000 cancellations ({kind}), s", None, 5, _figure(f"undo-{kind}", "longest_wait"))
         for kind in ("waiting", "calling")
     ),
+    Target("output: documents a second, one writer", None, 6, _figure("output", "one-writer", "documents")),
+    *(
+        Target(f"output: commands a second of 1,000 readers ({load})", None, 40, _figure("output", load, "commands"))
+        for load in ("one-stream", "many-streams")
+    ),
+    *(
+        Target(f"output: median delay ({load}), s", None, 0.5, _figure("output", load, "delay"))
+        for load in ("one-writer", "eight-writers")
+    ),
     Target("slowest page of 1,000,000 events vs 10,000", None, 5, _figure("event-lists", "growth")),
     Target("commands per effect, full batches", None, 0.05, _figure("commands", "full", "total")),
     Target("drain and claim, 3,000,000 done effects vs none", None, 1.1, _figure("history", "ratio", "median")),
