@@ -1,6 +1,7 @@
 """Tasks that add the remaining features to the app of `tests.tasks.shop`."""
 
 from outbox_core import Batch, Match
+from tests.acceptance import writers
 from tests.tasks.shop import note
 
 
@@ -33,3 +34,4 @@ def register(app):
     app.task(record, name="record", **options)
     app.task(approve, name="approve", **options)
     app.task(record_event, name="subscribed", on=Match(types=["placed"]), ordering_key=lambda _: "all", **options)
+    writers.register(app)

@@ -9,7 +9,7 @@ import pytest
 from celery import chord
 
 from outbox_core import Match
-from tests.acceptance import features
+from tests.acceptance import features, writers
 from tests.stores.postgres.deployment import postgres_server
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
@@ -121,6 +121,14 @@ def test_steps_and_a_signal(shop):
     wait_until(lambda: "go" in shop.row(result).get("waits_for", ""))
     shop.app.outbox.signal(result.id, "go", 3)
     assert result.get(WITHIN_S) == [1, 2, 3, 4]
+
+
+def test_the_tags_and_the_output_of_a_workflow(shop):
+    outbox = shop.app.outbox
+    result = shop.report.apply_async(tags={"user": 42})
+    assert [item.value for item in outbox.output(result.id)] == writers.REPORT
+    assert [task.task_id for task in outbox.find_tasks(tags={"user": 42}, top=True)] == [result.id]
+    assert len(list(outbox.find_tasks(tags={"user": 42}, name="section"))) == 2
 
 
 def test_an_ordering_key(shop):
