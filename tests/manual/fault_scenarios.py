@@ -450,7 +450,7 @@ def orders(code):
 
 @scenario("docs/how-to/output.md", "answer")
 def streamed_answer(code):
-    sys.modules["service"] = SimpleNamespace(current_user=int, generate=lambda prompt: prompt.split()[:2])
+    sys.modules["service"] = SimpleNamespace(current_user=lambda: 42, generate=lambda prompt: prompt.split()[:2])
     run(code)
     for test in rounds():
         with test:
