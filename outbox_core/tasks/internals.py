@@ -176,11 +176,11 @@ def wrap_canvas(wrap: Callable[[Any], Any], wrap_chain: Callable[[Any], Any]) ->
     _chord.apply_async = wrap(_chord.apply_async)
 
 
-def wrap_canvas_options(wrap: Callable[[Any], Any]) -> None:
+def wrap_canvas_options(wrap: Callable[[Any], Any], wrap_set: Callable[[Any], Any]) -> None:
     """Wrap the methods that give options to a canvas."""
     for kind in (_chain, group, _chord, chunks, xmap, xstarmap):
         kind.__init__ = wrap(kind.__init__)
-        kind.set = wrap(kind.set)
+        kind.set = wrap(wrap_set(kind.set))
 
 
 @cache

@@ -99,6 +99,18 @@ def test_invalid_tags_warn_and_are_not_indexed_or_are_refused_under_0_7(app, tag
     assert [one.get(TAGS) for one in documents(app)] == [None]
 
 
+@pytest.mark.usefixtures("kit")
+def test_tags_that_are_set_on_a_canvas_warn_or_are_refused_under_0_7(app):
+    task = define(app, "work")
+    with pytest.warns(OutboxWarning, match="pass a canvas's tags to apply_async"):
+        (task.si() | task.si()).set(tags=USER)
+    install(app, strict="0.7")
+    for canvas in (task.si() | task.si(), group(task.si()), chord([task.si()], task.si()), task.chunks([()], 1)):
+        with pytest.raises(InvalidInputError, match="invalid-tags:work"):
+            canvas.set(tags=USER)
+        canvas.set(tags=["the application's own"])
+
+
 def test_a_list_or_a_stamp_is_the_applications_own(app, kit):
     install(app, strict="0.7")
     seen = []

@@ -32,7 +32,7 @@ from outbox_core.tasks.sending.postponed import limited_waits
 from outbox_core.tasks.sending.producer import bounded_producer, with_producer
 from outbox_core.tasks.sending.routing import expected_route
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
-from outbox_core.tasks.sending.tags import keeping_own_tags
+from outbox_core.tasks.sending.tags import keeping_own_tags, refusing_set_tags
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.steps.outside import should_send
@@ -143,7 +143,7 @@ def collected(app: Any, queue: str, session: object = None, *, follows: bool = F
 def extend_canvas() -> None:
     """Make Celery's chains, groups and chords collect their calls if they contain a durable task."""
     wrap_canvas(_collecting, _on_a_copy)
-    wrap_canvas_options(refusing_deadline)
+    wrap_canvas_options(refusing_deadline, refusing_set_tags)
 
 
 def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
@@ -13,12 +14,12 @@ from outbox_core.common.ids import OWN_TASKS
 from outbox_core.common.tags import MAX_TAGS, TAGS, read_tags, require_tags, tags_trace, traced_entries
 from outbox_core.engine.model.effect import ACCUMULATE
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.canvas.signatures import first_durable, walk
+from outbox_core.tasks.canvas.signatures import first_durable, task_of, walk
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.internals import is_unread_generator
+from outbox_core.tasks.internals import is_unread_generator, unproxied
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 OWN_TAGS = "outbox_own_tags"
 """An internal option with a signature's own tags, because Celery replaces its option `tags` with that of its canvas."""
@@ -86,6 +87,21 @@ def _fail_check(task: Any, problem: str) -> None:
     attempt = current_attempt.get()
     fail = checks.report if attempt and OWN_TASKS.match(attempt.task.name) else checks.fail
     fail(Check.INVALID_TAGS, task.name, f"task {task.name}: {problem}")
+
+
+def refusing_set_tags(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a canvas's `set`, because Celery drops the options of a canvas that it merges into another."""
+
+    @wraps(original)
+    def set_options(canvas: Any, /, *args: Any, **options: Any) -> Any:
+        app = unproxied(canvas.app) if _given_dicts(options) else None
+        if hasattr(app, "outbox") and (first := first_durable(app, canvas)):
+            problem = "pass a canvas's tags to apply_async, or set them on single tasks; those from its set can be lost"
+            name = getattr(task_of(app, first), "name", first["task"])
+            checks_of(app).fail(Check.INVALID_TAGS, name, f"task {name}: {problem}")
+        return original(canvas, *args, **options)
+
+    return set_options
 
 
 @contextmanager
