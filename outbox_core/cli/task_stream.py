@@ -44,6 +44,7 @@ def output(*, task_id: str, follow: bool, after: int, tenant: str | None, as_jso
     with opened() as outbox, suppress(KeyboardInterrupt):
         task = find_task(outbox.store, task_id, tenant)
         mask = OutputMask(outbox.store, task.task_id, task.tenant_id)
+        items: Iterable[OutputItem]
         if follow:
             items = outbox.output(task.task_id, after=after, tenant=task.tenant_id)
         else:
