@@ -51,7 +51,8 @@ def read_output(outbox: Outbox, task: StoredTask) -> ShownOutput | None:
     by_part: dict[str, list[OutputItem]] = {}
     repeated = set()
     for item in items:
-        if item.is_first and by_part.pop(item.part, None):
+        if item.is_first and item.part in by_part:
+            del by_part[item.part]
             repeated.add(item.part)
         by_part.setdefault(item.part, []).append(item)
     mask = OutputMask(outbox.store, task.task_id, task.tenant_id)
