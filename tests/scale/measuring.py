@@ -106,4 +106,6 @@ def _run_worker(database):
             wait_until(lambda: ticks()["sweep"] > first, 60, "another sweep")
         finally:
             worker.kill()
+    # Later cases must not depend on whether the killed worker still counts as alive.
+    database["workers"].update_many({}, [{"$set": {"seen_at": {"$subtract": ["$seen_at", 60_000]}}}])
     return 0, ""
