@@ -77,7 +77,7 @@ class RunOutput:
             raise ConfigurationError(
                 f"task {self._task.name}: output can be written only by the run's process, before its outcome is stored"
             )
-        self.raise_error()
+        self._raise_error()
         running = current_step.get()
         step = running[1].label if running else ""
         place = step or stretch()
@@ -106,7 +106,11 @@ class RunOutput:
             flusher, buffer = self._open
             flusher.flush(buffer)
 
-    def raise_error(self) -> None:
-        """Raise the error for which accepted items could not be stored, if there is one."""
+    def require_stored(self) -> None:
+        """Flush, and raise the error for which accepted items could not be stored, if there is one."""
+        self.flush()
+        self._raise_error()
+
+    def _raise_error(self) -> None:
         if self._open is not None and (error := self._open[1].error):
             raise error.with_traceback(None)

@@ -353,8 +353,7 @@ class Attempt:
             with self.run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
                 if stopped := self._run_body(body):
                     return stopped
-                self._steps.output.flush()
-                self._steps.output.raise_error()
+                self._steps.output.require_stored()
                 if inspect.iscoroutine(self._result):
                     self._result.close()
                     raise InvalidInputError("the task returned a coroutine; use functools.wraps in its decorator")

@@ -92,6 +92,7 @@ class _Steps:
     def _sleep(self, step: StoredStep, duration: Duration | datetime) -> None:
         log = self._log
         if step.until is None:
+            log.before_wait()
             step = log.record(replace(step, until=_moment(step, duration)))
         if step.until and step.until > log.now():
             log.suspend(step)
@@ -103,6 +104,7 @@ class _Steps:
         if signalled := log.take_signal(step):
             return log.result(log.record(signalled))
         if not log.is_stored(step):
+            log.before_wait()
             step = log.record(replace(step, until=None if timeout is None else _moment(step, timeout)))
         if not log.has_timed_out(step):
             log.suspend(step)
@@ -113,6 +115,7 @@ class _Steps:
         log = self._log
         require_durable(log.task.app, signature)
         if not log.is_stored(step):
+            log.before_wait()
             step = log.start_call(step, signature)
         if not step.has_result:
             log.suspend(step)

@@ -279,6 +279,11 @@ class StepLog:
         """Prepare to call a step's function, or to start its tasks."""
         self.record_caught()
 
+    def before_wait(self) -> None:
+        """Raise the error for which the run's output could not be stored, because the next run would not know of it."""
+        if self.output is not None:
+            self.output.require_stored()
+
     def record_caught(self) -> None:
         """Store the failures that the task has caught. This precedes everything that it does as a result."""
         for step in list(self._caught):

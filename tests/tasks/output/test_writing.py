@@ -7,7 +7,7 @@ import pytest
 from celery import chain, chord, group
 
 from outbox_core import Batch, ConfigurationError, DurableTask, EffectNotFoundError, InvalidInputError, OutputPage
-from outbox_core.errors import WriteConflictError
+from outbox_core.errors import AccessDeniedError, WriteConflictError
 from outbox_core.testing import OutboxTest
 from tests.tasks.kit_apps import installed_app
 from tests.tasks.output.reading import OPERATOR, pages, shown, values
@@ -291,6 +291,24 @@ def test_a_full_stream_refuses_more_and_keeps_its_items(app, kit, say, in_child)
     with pytest.raises(InvalidInputError, match="16 MiB"):
         result.get()
     assert len(values(app, result)) == 256
+
+
+@pytest.mark.parametrize("wait", ["sleep", "wait_for", "call"])
+def test_a_run_whose_items_were_refused_fails_instead_of_waiting(app, kit, say, monkeypatch, wait):
+    def deny(_pages):
+        raise AccessDeniedError("not authorized")
+
+    @app.task(name="shop.ask", bind=True)
+    def ask(self):
+        self.step.run("say", self.output.write, "question")
+        getattr(self.step, wait)("answer", say.si("more") if wait == "call" else "1h")
+
+    monkeypatch.setattr(app.outbox.store.output, "insert", deny)
+    result = ask.delay()
+    kit.drain_and_run_all()
+    assert result.state == "FAILURE"
+    assert [task.name for task in app.outbox.find_tasks()] == ["shop.ask"]
+    assert "not authorized" in str(result.result)
 
 
 def test_a_batch_function_is_refused(app, kit):
