@@ -110,9 +110,15 @@ class Check(Enum):
     INVALID_TAGS = (
         "invalid-tags",
         Stage.CALL,
-        "The call runs and keeps the tags that it inherits, but a search for its own tags can miss it.",
+        "A search or a cancellation by tag can miss the call.",
         "Correct the tags, or put other data in `headers`.",
         "0.7",
+    )
+    TAGS_NOT_INHERITED = (
+        "tags-not-inherited",
+        Stage.REPORT,
+        "A search or a cancellation by tag can miss the call.",
+        "Start the thread's function with `contextvars.copy_context().run`, or pass `tags`.",
     )
     ORDINARY_CALL_IN_TRANSACTION = (
         "ordinary-call-in-transaction",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -30,6 +31,18 @@ def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
         del _runs[id(run)]
 
 
+def runs_beside_thread() -> list[Context]:
+    """Return the contexts of the runs that may have started this thread, or none if it has its own run."""
+    is_outboxs_own = threading.current_thread().name.startswith("outbox")
+    if not _runs or _has_run() or is_outboxs_own or threading.current_thread() is threading.main_thread():
+        return []
+    return [context.copy() for _task, context in list(_runs.values())]
+
+
+def _has_run() -> bool:
+    return current_check.get() is not None or bool(current_task)
+
+
 def value_in_run(task: Any, variable: ContextVar[_T], name: str) -> _T:
     """Return a variable's value for the caller's run. Raises ConfigurationError if that run cannot be determined."""
     return read_in_run(task, variable.get, name)
@@ -37,7 +50,7 @@ def value_in_run(task: Any, variable: ContextVar[_T], name: str) -> _T:
 
 def read_in_run(task: Any, read: Callable[[], _T], name: str) -> _T:
     """Like `value_in_run`, for a function that reads variables and returns a hashable value."""
-    if current_check.get() is not None or current_task:
+    if _has_run():
         return read()
     values = {context.copy().run(read) for owner, context in list(_runs.values()) if owner is task}
     if len(values) > 1:

@@ -9,8 +9,9 @@ from typing import Any
 
 from pydantic import SecretStr
 
+from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.engine.run.coroutines import run_coroutine
-from outbox_core.errors import DefinitiveError
+from outbox_core.errors import BotOverstayedError, DefinitiveError
 from outbox_core.settings import is_webhook_secret
 from outbox_core.webhook.sending import NotDeliveredError
 
@@ -27,11 +28,12 @@ def look_up(lookup: Lookup, tenant: str, name: str) -> list[SecretStr]:
     error_class = ""
     try:
         secrets = _call(lookup, tenant, name)
-    except Exception as error:  # noqa: BLE001 - the function is user code
+    except BaseException as error:
+        error.__context__ = None  # A time limit can interrupt the handling of an error that has the secret.
+        reraise_shutdown(error)
+        if isinstance(error, BotOverstayedError):
+            raise
         error_class = type(error).__name__
-    except BaseException as error:  # A time limit can interrupt the handling of an error that has the secret.
-        error.__context__ = None
-        raise
     if error_class:  # Raised here, so that it has no link to the function's exception, or to its local variables.
         raise NotDeliveredError(f"the secrets function raised {error_class}; its message is hidden")
     if not secrets:

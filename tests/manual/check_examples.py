@@ -237,6 +237,16 @@ EXAMPLES = {
         sync.apply_async([7], task_id="sync-7")
     """),
     "invalid-tags": example('mail.apply_async([17], tags={"customer id": 42})'),
+    "tags-not-inherited": example("""
+        from concurrent.futures import ThreadPoolExecutor
+
+        @app.task
+        def export(user_id):
+            with ThreadPoolExecutor() as pool:
+                pool.submit(mail.delay, user_id)
+
+        export.apply_async([42], tags={"user": 42})
+    """),
     "unknown-call-option": example("mail.apply_async([17], coutdown=60)"),
     "unverified-session": example(
         """

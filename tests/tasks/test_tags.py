@@ -1,7 +1,10 @@
 """Giving tags to calls, and which other calls inherit them."""
 
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from datetime import timedelta
 from enum import StrEnum
+from functools import partial
 from uuid import UUID
 
 import pytest
@@ -87,7 +90,7 @@ INVALID = [
 
 @pytest.mark.parametrize("tags", INVALID, ids=range(len(INVALID)))
 @pytest.mark.usefixtures("kit")
-def test_invalid_tags_warn_and_are_not_indexed_or_are_refused_under_0_7(app, tags):
+def test_invalid_tags_fires_and_they_are_not_indexed_or_are_refused_under_0_7(app, tags):
     task = define(app, "work")
     with pytest.warns(OutboxWarning, match="invalid-tags:work"):
         task.apply_async(tags=tags)
@@ -111,7 +114,7 @@ def test_tags_that_are_set_on_a_canvas_warn_or_are_refused_under_0_7(app):
         canvas.set(tags=["the application's own"])
 
 
-def test_a_list_or_a_stamp_is_the_applications_own(app, kit):
+def test_invalid_tags_passes_a_list_or_a_stamp_as_the_applications_own(app, kit):
     install(app, strict="0.7")
     seen = []
     task = define(app, "work", lambda self: seen.append(self.request.stamps or self.request.properties), bind=True)
@@ -165,6 +168,29 @@ def test_an_async_task_passes_its_tags_on(app, kit):
     parent.apply_async(tags=USER)
     kit.drain_and_run_all()
     assert entries(app)["child"] == {"user=42", "kind=a", "^kind=a"}
+
+
+def in_thread(function):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(function).result()
+
+
+def test_tags_not_inherited_fires_for_a_call_from_a_plain_thread(app, kit):
+    child = define(app, "child")
+    define(app, "parent", lambda: in_thread(child.delay)).apply_async(tags=USER)
+    with pytest.warns(OutboxWarning, match="tags-not-inherited:child"):
+        kit.drain_and_run_all()
+    assert entries(app) == {"parent": GIVEN, "child": set()}
+
+
+def test_tags_not_inherited_passes_with_the_context_or_without_tags(app, kit, recwarn):
+    child = define(app, "child")
+    other = define(app, "other")
+    define(app, "parent", lambda: in_thread(partial(copy_context().run, child.delay))).apply_async(tags=USER)
+    define(app, "untagged", lambda: in_thread(other.delay)).delay()
+    kit.drain_and_run_all()
+    assert entries(app) == {"parent": GIVEN, "child": INHERITED, "untagged": set(), "other": set()}
+    assert not recwarn
 
 
 @pytest.mark.parametrize("kind", ["chain", "group", "generator", "chord"])

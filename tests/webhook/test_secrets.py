@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import logging
+from asyncio import CancelledError
 from datetime import timedelta
 
 import pytest
@@ -111,7 +112,13 @@ def test_an_exception_uses_an_attempt_and_shows_only_its_class(endpoint, caplog,
 
 @pytest.mark.parametrize(
     ("kind", "raised"),
-    [(OSError, NotDeliveredError), (lambda: BotOverstayedError(timedelta(seconds=1)), BotOverstayedError)],
+    [
+        (OSError, NotDeliveredError),
+        (lambda: SystemExit(OLD), NotDeliveredError),
+        (lambda: CancelledError(OLD), NotDeliveredError),
+        (lambda: BaseExceptionGroup(OLD, [SystemExit()]), NotDeliveredError),
+        (lambda: BotOverstayedError(timedelta(seconds=1)), BotOverstayedError),
+    ],
 )
 def test_an_error_reporter_cannot_reach_the_functions_exception(kind, raised):
     def lookup(_tenant, _name):
@@ -123,6 +130,7 @@ def test_an_error_reporter_cannot_reach_the_functions_exception(kind, raised):
     with pytest.raises(raised) as caught:
         look_up(lookup, "acme", "main")
     assert (caught.value.__context__, caught.value.__cause__) == (None, None)
+    assert OLD not in str(caught.value)
 
 
 MALFORMED = [KEYS[0], OLD.encode(), f"{OLD}\n", OLD[:20], [OLD, KEYS[1]], [OLD, None], 17, {"secret": OLD}]

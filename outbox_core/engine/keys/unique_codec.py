@@ -131,11 +131,12 @@ def _fields_of_arguments(waiting: Mapping[str, Any], call: NewTask, *, is_shared
     fields: dict[str, Any] = {CHARGES: _REMOVED, LIMIT_KEYS: _REMOVED, **charge_fields(call.charges)}
     if call.origin:
         fields["origin"] = call.origin._replace(shared=is_shared)._asdict()
+    has_tags = TRACED_TAGS in call.trace or TAGS in waiting
     # The trace names the event from which these arguments come.
-    if call.origin or SOURCE in call.trace or _is_backfilled(waiting):
+    if call.origin or SOURCE in call.trace or _is_backfilled(waiting) or has_tags:
         fields["trace"] = dict(call.trace)
-    if TRACED_TAGS in call.trace or TAGS in waiting:  # An erasure by tag must find these arguments.
-        fields |= {"trace": dict(call.trace), TAGS: _REMOVED, **tag_fields(call.trace)}
+    if has_tags:  # An erasure by tag must find these arguments.
+        fields |= {TAGS: _REMOVED, **tag_fields(call.trace)}
     if call.place:  # An erasure of the caller finds its arguments by this.
         fields |= call.place.fields()
     if is_large(call.message):

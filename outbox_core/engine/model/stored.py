@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id, task_key
 from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
+from outbox_core.common.tags import TAGS
 from outbox_core.engine.keys.named import Named, read_named
 from outbox_core.engine.keys.staged import EVENTS_KEY, UNMERGED, StagedKey
 from outbox_core.engine.limits.charges import Charges, read_charges
@@ -225,6 +226,11 @@ class StoredEffect:
     def charges(self) -> Charges:
         """Its keys and costs under its limits."""
         return read_charges(self.document)
+
+    @property
+    def tag_entries(self) -> object:
+        """Its stored tags, which may be malformed; see `common/tags.py`."""
+        return self.document.get(TAGS)
 
     @property
     def is_erased(self) -> bool:

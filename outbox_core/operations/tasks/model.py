@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
-from outbox_core.common.tags import TAGS, read_tags
+from outbox_core.common.tags import read_tags
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import LAUNCH, TASK
 from outbox_core.engine.model.outcomes import DISCARDED
@@ -155,7 +155,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
         held_at=one_line(effect.open_wait.held_at) if effect.open_wait and state is TaskState.SUSPENDED else "",
         undone=bool(effect.undone_by),
         deadline=effect.deadline_at,
-        tags=read_tags(effect.document.get(TAGS)),
+        tags=read_tags(effect.tag_entries),
     )
 
 

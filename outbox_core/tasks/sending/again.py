@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.common.tags import TAGS, entries_trace
+from outbox_core.common.tags import entries_trace
 from outbox_core.engine.model.call_messages import ENCODED, read_message
 from outbox_core.engine.model.chunks import KEPT, LARGE, OUTLINED_ARGS
 from outbox_core.engine.model.effect import NewTask
@@ -54,7 +54,7 @@ def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
         # An operator has asked for this call, so it runs even if its subscription is gone.
         origin=origin._replace(dependent=False) if origin else None,
         copy_of=effect.first_call,
-        trace=effect.cause_trace | entries_trace(effect.document.get(TAGS)),
+        trace=effect.cause_trace | entries_trace(effect.tag_entries),
     )
 
 

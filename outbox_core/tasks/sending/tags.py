@@ -17,6 +17,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import first_durable, task_of, walk
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import is_unread_generator, unproxied
+from outbox_core.tasks.threads import runs_beside_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -58,8 +59,11 @@ def trace_of_tags(task: Any, options: Mapping[str, Any], *, is_unique: bool) -> 
     """
     given = given_tags(options)
     tags = given if is_unique else {**inherited_tags(), **given}
-    if not tags or not has_tags(task.name):
+    if not has_tags(task.name):
         return {}
+    if not (tags or is_unique) and any(run.run(inherited_tags) for run in runs_beside_thread()):
+        problem = f"task {task.name} is called from a thread that lacks the tags of the running task"
+        checks_of(task.app).report(Check.TAGS_NOT_INHERITED, task.name, problem)
     if len(tags) > MAX_TAGS:
         _fail_check(task, f"a call has at most {MAX_TAGS} tags, including those of its caller and its canvas")
     return tags_trace(tags, given)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.tags import TAGS, read_tags
+from outbox_core.common.tags import read_tags
 from outbox_core.engine.model.outcomes import RAISED
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chords import check_call
@@ -39,7 +39,7 @@ def call_undos(self: Any, task_id: str) -> None:
     handler = self.app.outbox.tasks.get(task.name)
     serializer = handler.task.serializer if handler else self.app.conf.task_serializer
     signatures = UndoSignatures(self.app, run.store, read.workflow, serializer)
-    with assigned(acting_for_tags, read_tags(task.document.get(TAGS))):
+    with assigned(acting_for_tags, read_tags(task.tag_entries)):
         errors = [error for undo in _due_undos(task, read.workflow) if (error := _call(self, signatures, undo))]
     if errors:
         raise DefinitiveError(f"{len(errors)} of the undos of task {task_id} could not be called: {errors[0]}") from (
