@@ -12,11 +12,11 @@ from outbox_core.common.redaction import redact
 from outbox_core.errors import AccessDeniedError, ConfigurationError, InvalidInputError, OutboxError, TransientError
 
 # Control characters, except newline and tab, and those that reorder text.
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]")
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 def printable(text: str) -> str:
-    """Replace characters that a terminal would interpret by their JSON escapes."""
+    """Replace characters that a terminal would interpret, or that cannot be encoded, by their JSON escapes."""
     return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 

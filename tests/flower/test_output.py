@@ -38,6 +38,11 @@ def parts(markup):
     return [html.unescape(text) for text in re.findall(r'outbox-part">.*?<pre[^>]*>(.*?)</pre>', markup, re.DOTALL)]
 
 
+def test_half_of_a_character_is_shown_as_its_escape(client, documents):
+    run(documents, lambda _step: write(documents, "half \ud83d", {"\ude00": 1}))
+    assert parts(loaded(client, PAGE)) == ['half \\ud83d\n{"\\ude00": 1}']
+
+
 def test_tokens_are_running_text_and_other_values_have_a_line_each(client, documents):
     def code(step):
         step.run("model", write, documents, "Hel", "lo,", " wor", "ld\n", "  ", MARKUP, {"done": True}, 7, "\x1b[2J")

@@ -20,13 +20,14 @@ class OutputMask:
         self._store = store
         self._task_id = task_id
         self._tenant_id = tenant_id
-        self._secrets: dict[str, list[str] | None] = {}
+        self._secrets: dict[tuple[str, str], list[str] | None] = {}
 
     def text(self, item: OutputItem) -> str:
         """Return an item's value as one line of JSON without secrets, or "(hidden)" if the call has an `argsrepr`."""
-        if item.part not in self._secrets:
-            self._secrets[item.part] = self._read_secrets(item.task_id)
-        secrets = self._secrets[item.part]
+        key = (item.task_id, item.part)
+        if key not in self._secrets:
+            self._secrets[key] = self._read_secrets(item.task_id)
+        secrets = self._secrets[key]
         if secrets is None:
             return "(hidden)"
         text = without_values(json_text(redact_value(item.value)), secrets)

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 from outbox_core.errors import AccessDeniedError, InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from outbox_core.tasks.output.buffers import Buffer
-    from outbox_core.tasks.output.model import Entry, OutputStore, Page
+    from outbox_core.tasks.output.model import Entry, OutputStore, Page, Position
 
 _TICK_S = 0.2
 _COLLISION_PAUSE_S = 0.02
@@ -119,11 +119,14 @@ class Flusher:
     def _insert(self, pages: dict[Buffer, Page]) -> None:
         if not pages:
             return
-        refused = self._store.insert(list(pages.values()))
-        writers = {}
-        if taken := [start for start, error in refused.items() if error is None]:
-            with self._store.reading() as reads:
-                writers = {page.start: page.writer for page in reads.pages_at(taken)}
+        # A failed insert may have stored some pages. They must not wait for one that MongoDB keeps refusing.
+        writers = self._writers_at([page.start for buffer, page in pages.items() if buffer.failures])
+        refused: Mapping[Position, Exception | None] = dict.fromkeys(writers)
+        if writers:
+            pages = {buffer: page for buffer, page in pages.items() if page.start in writers}
+        else:
+            refused = self._store.insert(list(pages.values()))
+            writers = self._writers_at([start for start, error in refused.items() if error is None])
         now = time.monotonic()
         next_tick = now + _TICK_S - (now - self._began_at) % _TICK_S
         with self._lock:
@@ -137,6 +140,13 @@ class Flusher:
                     buffer.retry_at += random.uniform(0, _COLLISION_PAUSE_S)  # noqa: S311 - not a secret
                     if page.start in writers:  # Otherwise a new primary's majority does not show it yet.
                         buffer.note_overtaken()
+
+    def _writers_at(self, starts: Sequence[Position]) -> dict[Position, str]:
+        """Return the token of each page that is stored at one of these positions."""
+        if not starts:
+            return {}
+        with self._store.reading() as reads:
+            return {page.start: page.writer for page in reads.pages_at(starts)}
 
     def _note_failure(self, buffers: Sequence[Buffer], error: Exception) -> None:
         if not buffers[0].failures:

@@ -6,8 +6,12 @@ A stream's key is the effect id of its call and the time of that call, because a
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+import json
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import timedelta
+from hashlib import sha256
+from itertools import count
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key, split_key
@@ -16,7 +20,7 @@ from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.run.running import assigned
 
 if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
+    from collections.abc import Iterator, Mapping
     from datetime import datetime
 
     from outbox_core.engine.model.effect import Effect
@@ -24,6 +28,11 @@ if TYPE_CHECKING:
 
 STREAM = "outbox_output"
 """The trace entry with the key of the stream that a call writes to, unless that is a new one of its own."""
+
+WRITER = "outbox_writer"
+"""The trace entry that names a call's position in a shared stream. A call that is made again has the same one."""
+
+_positions: ContextVar[Iterator[str] | None] = ContextVar("outbox_output_positions", default=None)
 
 
 def stream_of(effect: Effect) -> str:
@@ -52,6 +61,30 @@ def is_shared(effect: Effect) -> bool:
     return STREAM in effect.trace and owner_of(effect.trace[STREAM]) != effect.effect_id
 
 
-def sharing_stream(effect: Effect, *, when: bool = True) -> AbstractContextManager[object]:
-    """Let the calls that are made in the block write to this task's stream."""
-    return assigned(current_cause, {**current_cause.get(), STREAM: stream_of(effect)}) if when else nullcontext()
+def writer_of(effect: Effect) -> str:
+    """Return what distinguishes a task's parts from those of the other tasks in its stream."""
+    workflow = effect.call.workflow if effect.call else None
+    return effect.trace.get(WRITER) or join_key(effect.task_id, workflow.replacement if workflow else "")
+
+
+def positions_after(effect: Effect, step: str = "") -> Iterator[str]:
+    """Return the positions of the calls that a task makes in a step, or else with its outcome."""
+    return (json.dumps([writer_of(effect), step, number]) for number in count())
+
+
+@contextmanager
+def sharing_stream(effect: Effect, positions: Iterator[str]) -> Iterator[None]:
+    """Let the calls that are made in the block write to this task's stream, each at the next position."""
+    with assigned(current_cause, {**current_cause.get(), STREAM: stream_of(effect)}), assigned(_positions, positions):
+        yield
+
+
+def with_writer(trace: Mapping[str, str], tenant_id: str, task_name: str) -> Mapping[str, str]:
+    """Return a new call's trace entries with its WRITER, or without the stream if that is another tenant's."""
+    positions = _positions.get()
+    if STREAM not in trace or positions is None:
+        return trace
+    if split_key(trace[STREAM])[0] != tenant_id:
+        return {name: value for name, value in trace.items() if name != STREAM}
+    writer = sha256(join_key(next(positions), task_name).encode()).hexdigest()[:16]
+    return {**trace, WRITER: writer}

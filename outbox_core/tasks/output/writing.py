@@ -5,23 +5,32 @@ from __future__ import annotations
 import json
 import os
 import threading
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
+from celery.exceptions import SoftTimeLimitExceeded
+
 from outbox_core.engine.run.replaying import is_replaying
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.tasks.batched import running_batch
-from outbox_core.tasks.current import current_attempt, current_step
+from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.output.buffers import Buffer
 from outbox_core.tasks.output.model import MAX_VALUE_BYTES, Entry
+from outbox_core.tasks.output.streams import writer_of
 from outbox_core.tasks.threads import value_in_run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from outbox_core.tasks.output.flushing import Flusher
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.run_state import RunState
+
+_stored_step: ContextVar[str] = ContextVar("outbox_output_step", default="")
+"""The label of the running step. Unlike `current_step`, it is never a step of an eager call."""
 
 
 class TaskOutput:
@@ -30,6 +39,7 @@ class TaskOutput:
     def __init__(self, task: Any) -> None:
         self._task = task
         self._attempt = current_attempt.get()
+        self._step = _stored_step.get()
 
     def write(self, value: object) -> None:
         """Add a JSON value to the call's output, which `outbox.output` reads. This only buffers, so it never waits.
@@ -42,16 +52,17 @@ class TaskOutput:
             raise ConfigurationError(f"task {task.name}: a batch function has no output, because it serves many calls")
         data = _encode(value)
         if attempt := self._attempt or value_in_run(task, current_attempt, "output"):
-            attempt.write_output(data)
+            attempt.write_output(data, _stored_step.get() or self._step)
         elif not task.request.is_eager and not task.request.called_directly:
             raise ConfigurationError(f"task {task.name} has no output, because it is running from a broker message")
 
 
 def _encode(value: object) -> bytes:
     try:
-        data = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+        text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidInputError(f"output.write takes a JSON value: {error}") from None
+    data = text.encode(errors="backslashreplace")  # A lone surrogate becomes its JSON escape.
     if len(data) > MAX_VALUE_BYTES:
         raise InvalidInputError(f"output.write takes at most {MAX_VALUE_BYTES:,} bytes of JSON; got {len(data):,}")
     return data
@@ -67,10 +78,24 @@ class RunOutput:
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._begun: set[str | int] = set()
+        self._running: list[str] = []
         self._open: tuple[Flusher, Buffer] | None = None
 
-    def write(self, data: bytes, stretch: Callable[[], int | None]) -> None:
-        """Buffer an encoded value, unless another run writes it. `stretch` is `RunSteps.stretch`."""
+    @contextmanager
+    def inside(self, step: str) -> Iterator[None]:
+        """Assign the items that are written in the block to a step."""
+        self._running.append(step)
+        try:
+            with assigned(_stored_step, step):
+                yield
+        finally:
+            self._running.remove(step)
+
+    def write(self, data: bytes, step: str, stretch: Callable[[], int | None]) -> None:
+        """Buffer an encoded value, unless another run writes it.
+
+        `step` is the step that the writer knows of, if any. `stretch` is `RunSteps.stretch`.
+        """
         if is_replaying():
             return
         if self._state.is_settled or os.getpid() != self._pid:
@@ -78,11 +103,10 @@ class RunOutput:
                 f"task {self._task.name}: output can be written only by the run's process, before its outcome is stored"
             )
         self._raise_error()
-        running = current_step.get()
-        step = running[1].label if running else ""
-        place = step or stretch()
+        place = self._place(step, stretch)
         if place is None:
             return
+        step = place if isinstance(place, str) else ""
         entry = Entry(data, step, self._part(place), is_first=False)
         with self._lock:
             if self._open is None:
@@ -91,9 +115,25 @@ class RunOutput:
             flusher.add(buffer, entry._replace(is_first=place not in self._begun))
             self._begun.add(place)
 
+    def _place(self, step: str, stretch: Callable[[], int | None]) -> str | int | None:
+        """Return an item's step, or else its stretch. No item is skipped while a step's function is running."""
+        running = list(self._running)
+        is_plain_thread = current_attempt.get() is None
+        if step in running:
+            return step
+        if not running:
+            return stretch()
+        if not is_plain_thread and (passed := stretch()) is not None:
+            return passed
+        if is_plain_thread and len(running) > 1:
+            raise ConfigurationError(
+                f"task {self._task.name}: several steps are running, and this thread's output belongs to none of them; "
+                "take `output = self.output` in the step's function, and use that in the thread"
+            )
+        return running[-1]
+
     def _part(self, place: str | int) -> str:
-        workflow = self._run.call.workflow
-        identity = (self._run.effect.task_id, workflow.replacement if workflow else "", place)
+        identity = (writer_of(self._run.effect), place)
         return sha256(json.dumps(identity).encode()).hexdigest()[:16]
 
     def begin_again(self, step: str) -> None:
@@ -106,11 +146,22 @@ class RunOutput:
             flusher, buffer = self._open
             flusher.flush(buffer)
 
+    def flush_after_body(self) -> None:
+        """Flush, even past the soft time limit, which a pool also signals to a task that has ended in time."""
+        with suppress(SoftTimeLimitExceeded):
+            self.flush()
+        self.flush()
+
     def require_stored(self) -> None:
         """Flush, and raise the error for which accepted items could not be stored, if there is one."""
         self.flush()
         self._raise_error()
 
+    @property
+    def error(self) -> Exception | None:
+        """Why items that `write` had accepted cannot be stored."""
+        return self._open[1].error if self._open else None
+
     def _raise_error(self) -> None:
-        if self._open is not None and (error := self._open[1].error):
+        if error := self.error:
             raise error.with_traceback(None)

@@ -194,7 +194,7 @@ class Attempt:
         self._state.is_settled = True
         if self._lost is not None:
             raise self._lost
-        self._steps.output.flush()
+        self._steps.output.flush_after_body()
         self._defer_states()
         if (
             self._retry.call is not None
@@ -349,11 +349,14 @@ class Attempt:
         soft_limit = None
         if soft and (hard is None or soft <= hard):
             soft_limit = (soft, SoftTimeLimitExceeded)
+        request = self.task.request
+        canvas = (request.callbacks, request.chain, request.chord)
         try:
             with self.run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
                 if stopped := self._run_body(body):
                     return stopped
-                self._steps.output.require_stored()
+                if self._state.transaction is not None:
+                    self._steps.output.require_stored()
                 if inspect.iscoroutine(self._result):
                     self._result.close()
                     raise InvalidInputError("the task returned a coroutine; use functools.wraps in its decorator")
@@ -369,6 +372,10 @@ class Attempt:
                 raise
         except BotOverstayedError as error:
             raise TimeLimitExceeded(error.limit.total_seconds()) from error
+        self._steps.output.flush_after_body()
+        if refusal := self._steps.output.error:
+            request.callbacks, request.chain, request.chord = canvas  # Celery must report the failure to them.
+            raise refusal
         return self._follow_ons.success()
 
     def _run_body(self, body: Callable[[], Any]) -> Outcome | None:
@@ -445,9 +452,9 @@ class Attempt:
         """See `RunSteps.open`."""
         return self._steps.open()
 
-    def write_output(self, data: bytes) -> None:
+    def write_output(self, data: bytes, step: str) -> None:
         """See `RunOutput.write`."""
-        self._steps.output.write(data, self._steps.stretch)
+        self._steps.output.write(data, step, self._steps.stretch)
 
     def check_call(self, what: str, *, has_id: bool) -> None:
         """See `RunSteps.check_call`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -37,7 +37,7 @@ from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.collecting import collected
 from outbox_core.tasks.canvas.shortening import shorter_message
 from outbox_core.tasks.canvas.signatures import chord_mark, inherit_scheduled_for
-from outbox_core.tasks.output.streams import is_shared, sharing_stream
+from outbox_core.tasks.output.streams import is_shared, positions_after, sharing_stream
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.joining import django_transaction
 from outbox_core.tasks.task import outbox_of
@@ -64,6 +64,7 @@ class FollowOns:
         self._retry = retry
         self._chunks: list[Chunk] = []
         self._shorter_message = ""
+        self._positions = positions_after(run.effect)
         self._chord_results: tuple[ChordResults, list[Any]] | None = None
         self.headers: Mapping[str, Any] = {}
         """The headers that the calls inherit if their canvas has none."""
@@ -73,8 +74,9 @@ class FollowOns:
         """Keep all of the block's calls for the settlement, ordinary ones included, unless it raises."""
         self._state.body_ended = True
         effect = self._run.effect
+        shares_stream = self._state.is_replacing or is_shared(effect)
         with (
-            sharing_stream(effect, when=self._state.is_replacing or is_shared(effect)),
+            sharing_stream(effect, self._positions) if shares_stream else nullcontext(),
             assigned(is_too_late, not self._state.is_replacing),
             collected(self._task.app, broker_queue(effect.queue), follows=True) as canvas,
         ):

@@ -24,6 +24,7 @@ from outbox_core.tasks.current import current_attempt, current_canvas
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.headers import INTERNAL_FIELDS, NEW_KEYWORDS, RESERVED_HEADERS, RESULTS_OF
 from outbox_core.tasks.ids import new_task_id
+from outbox_core.tasks.output.streams import with_writer
 from outbox_core.tasks.sending.limits import charges_of
 from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.publishing import Publication
@@ -185,7 +186,7 @@ def _build(
             replaces=bool(options.get("replaced_task_nesting")),
             members=members,
             place=place_of_call(task.app, task.name, options),
-            trace={**trace, **trace_of_call(), **tags},
+            trace={**trace, **with_writer(trace_of_call(), tenant_id, task.name), **tags},
             chunks=chunks,
             charges=charges,
         )

@@ -28,7 +28,7 @@ from outbox_core.tasks.canvas.collecting import collected
 from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadlines
 from outbox_core.tasks.canvas.signatures import HELD_KEYS, SOLE_MEMBER, WITHIN_KEYS, first_durable, held_keys, task_of
 from outbox_core.tasks.current import Canvas, current_canvas
-from outbox_core.tasks.output.streams import sharing_stream
+from outbox_core.tasks.output.streams import positions_after, sharing_stream
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.steps.arguments import MAX_ITEMS, hash_arguments
 from outbox_core.tasks.steps.errors import encode_error
@@ -109,7 +109,8 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     if not signature.subtask_type:
         options[SOLE_MEMBER] = True
     body = Signature(RESUME, (effect.task_id, call_id, is_group), app=task.app, **options)
-    with sharing_stream(effect), collected(task.app, broker_queue(effect.queue), follows=True):
+    positions = positions_after(effect, step.label)
+    with sharing_stream(effect, positions), collected(task.app, broker_queue(effect.queue), follows=True):
         result = chord(header, body, app=task.app).apply_async()
     children = tuple(dict.fromkeys(_task_ids(result.parent)))
     return replace(step, call_id=call_id, chord_id=result.parent.id, children=children, digests=digests)

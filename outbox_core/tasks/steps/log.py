@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -257,8 +257,9 @@ class StepLog:
 
         Its calls leave a batch that the task has opened, which could be stored after the step.
         """
+        writing = self.output.inside(step.label) if self.output else nullcontext()
         try:
-            with assigned(current_step, (self, step)), assigned(current_batch, None):
+            with assigned(current_step, (self, step)), assigned(current_batch, None), writing:
                 yield
         except Exception as error:
             self._note_failure(step, error)

@@ -1,6 +1,7 @@
 """Output is stored once and in order, although inserts fail and runs lose their claims."""
 
 import threading
+import time
 
 import pytest
 
@@ -112,6 +113,33 @@ def test_a_tenant_whose_inserts_fail_does_not_stop_another(app, say, monkeypatch
     down.clear()
     write(app, buffers["acme"], 3)
     assert stored(app, results["acme"]) == [1, 3]
+
+
+@pytest.mark.usefixtures("flows")
+def test_a_page_that_always_fails_holds_only_its_own_run(app, say, monkeypatch):
+    bad, good = say.delay(), say.delay()
+    refused = {bad.id}
+
+    def insert(original, given):
+        others = [page for page in given if page.task_id not in refused]
+        if others == given:
+            return original(given)
+        if others:
+            original(others)
+        raise TransientError("an unknown write error")
+
+    intercept(app, monkeypatch, insert)
+    held, other = claimed(app, bad), claimed(app, good)
+    try:
+        held.retry_at = other.retry_at = time.monotonic() + 0.2  # They share an insert.
+        write(app, held, 1, waits=False)
+        write(app, other, 2, waits=False)
+        wait_until(lambda: other.has_handled(1))
+        assert (stored(app, bad), stored(app, good)) == ([], [2])
+    finally:
+        refused.clear()
+    write(app, held, 3)
+    assert stored(app, bad) == [1, 3]
 
 
 def test_a_role_without_the_privilege_fails_only_the_tasks_that_write(app, flows, say, monkeypatch):

@@ -5,8 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from celery import chain, chord, group
+from celery.exceptions import SoftTimeLimitExceeded
 
 from outbox_core import Batch, ConfigurationError, DurableTask, EffectNotFoundError, InvalidInputError, OutputPage
+from outbox_core.engine.run.running import time_limits
 from outbox_core.errors import AccessDeniedError, WriteConflictError
 from outbox_core.testing import OutboxTest
 from tests.tasks.kit_apps import installed_app
@@ -22,7 +24,7 @@ def app():
 
 
 def test_values_are_read_as_they_were_written_from_any_offset(app, kit, say):
-    said = ["text", {"$ref": "a.b", "é": [None, 1.5]}, 2**70, None, *range(1_200)]
+    said = ["half \\\ud83d", {"$ref": "a.b", "é": [None, 1.5]}, 2**70, None, *range(1_200)]
     result = say.delay(*said)
     assert values(app, result) == []
     kit.drain_and_run_all()
@@ -263,7 +265,7 @@ def test_tenants_with_the_same_id_have_their_own_streams(app, kit, say):
         values(app, result, tenant="other")
 
 
-@pytest.mark.parametrize("value", [object(), b"bytes", float("nan"), "\ud800", "x" * 65_535, "é" * 40_000])
+@pytest.mark.parametrize("value", [object(), b"bytes", float("nan"), "x" * 65_535, "é" * 40_000])
 def test_a_value_that_is_not_json_or_too_large_is_refused(app, kit, value):
     @app.task(name="shop.bad", bind=True)
     def bad(self):
@@ -309,6 +311,35 @@ def test_a_run_whose_items_were_refused_fails_instead_of_waiting(app, kit, say, 
     assert result.state == "FAILURE"
     assert [task.name for task in app.outbox.find_tasks()] == ["shop.ask"]
     assert "not authorized" in str(result.result)
+
+
+@pytest.mark.parametrize("interruption", [None, SoftTimeLimitExceeded()])
+def test_a_task_that_has_returned_waits_for_its_items_beyond_its_soft_limit(app, kit, say, monkeypatch, interruption):
+    flusher = app.outbox.store.output_flusher
+    original = flusher.flush
+    limits = []
+
+    def flush(buffer):
+        limits.append(time_limits.get())
+        if interruption and len(limits) == 1:
+            raise interruption  # As the prefork pool's signal does.
+        original(buffer)
+
+    monkeypatch.setattr(flusher, "flush", flush)
+    result = say.apply_async(["said"], soft_time_limit=30)
+    kit.drain_and_run_all()
+    assert (result.state, values(app, result)) == ("SUCCESS", ["said"])
+    assert set(limits) == {time_limits.get()}
+
+
+def test_a_task_whose_items_were_refused_fails_its_chord(app, kit, say, monkeypatch):
+    def deny(_pages):
+        raise AccessDeniedError("not authorized")
+
+    monkeypatch.setattr(app.outbox.store.output, "insert", deny)
+    result = chord([say.si("lost"), say.si()], say.si()).delay()
+    kit.drain_and_run_all()
+    assert result.state == "FAILURE"
 
 
 def test_a_batch_function_is_refused(app, kit):
