@@ -13,6 +13,7 @@ from outbox_core.cli.options import json_option
 from outbox_core.cli.output import echo, fields_of, print_json
 from outbox_core.cli.task_filter import tenant_option
 from outbox_core.common.terminal import say
+from outbox_core.errors import EffectNotFoundError
 from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.output_masking import OutputMask
 from outbox_core.tasks.display import one_line
@@ -42,17 +43,29 @@ def output(*, task_id: str, follow: bool, after: int, tenant: str | None, as_jso
     An item with "is_first" replaces the earlier items of its "part".
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox, suppress(KeyboardInterrupt):
-        task = find_task(outbox.store, task_id, tenant)
-        mask = OutputMask(outbox.store, task.task_id, task.tenant_id)
+        task_id, tenant_id = _find_call(outbox, task_id, tenant)
+        mask = OutputMask(outbox.store, task_id, tenant_id)
         items: Iterable[OutputItem]
         if follow:
-            items = outbox.output(task.task_id, after=after, tenant=task.tenant_id)
+            items = outbox.output(task_id, after=after, tenant=tenant_id)
         else:
-            items = _stored_items(outbox, task.task_id, after, task.tenant_id)
+            items = _stored_items(outbox, task_id, after, tenant_id)
         if as_json:
             _print_documents(items, mask)
         else:
             _print_lines(items, mask)
+
+
+def _find_call(outbox: Outbox, any_id: str, tenant: str | None) -> tuple[str, str]:
+    """Return the id and the tenant of a stored task, or of a later task of a chain or chord."""
+    try:
+        task = find_task(outbox.store, any_id, tenant)
+    except EffectNotFoundError:
+        workflow = outbox.workflow(any_id, tenant)
+        if workflow is None:
+            raise
+        return any_id, workflow.tenant_id
+    return task.task_id, task.tenant_id
 
 
 def _stored_items(outbox: Outbox, task_id: str, after: int, tenant_id: str) -> Iterator[OutputItem]:

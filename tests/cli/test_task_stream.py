@@ -55,7 +55,7 @@ def shop(monkeypatch):
 
     with OutboxTest(app=app, bots={}) as kit, monkeypatch.context() as patch:
         patch.setattr(type(outbox), "close", lambda _: None)
-        yield SimpleNamespace(run=run, call=call)
+        yield SimpleNamespace(run=run, call=call, tasks=app.tasks)
 
 
 def test_each_item_is_one_line_of_text(shop):
@@ -64,6 +64,12 @@ def test_each_item_is_one_line_of_text(shop):
     assert shop.run("call").output.splitlines() == lines
     assert shop.run("call", "--follow", "--after=1").output.splitlines() == lines[1:]
     assert shop.run("call", "--after=3").output == "no output found\n"
+
+
+def test_a_later_task_of_a_chain_has_not_ended(shop):
+    result = (shop.tasks["write"].si("first") | shop.tasks["write"].si("last")).delay()
+    assert "the call has not ended" in shop.run(result.id).output
+    assert shop.run(result.id, "--follow").output == ""
 
 
 def test_a_line_says_which_items_a_retry_replaces(shop):

@@ -10,13 +10,15 @@ import pymongo
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, split_key
-from outbox_core.common.payload import stored_text, stored_time
+from outbox_core.common.payload import stored_ids, stored_text, stored_time
 from outbox_core.engine.keys.unique import receipt_key
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_values import StoredValue
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.results_codec import RESULTS, tasks_filter
+from outbox_core.engine.workflows.chords_codec import CHORDS
+from outbox_core.engine.workflows.places import Place, stored_place
 from outbox_core.errors import UnstorableRowError
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.output import OUTPUT, decode_page, page_document, page_id, position_of
@@ -25,7 +27,7 @@ from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.task_data.base import SCAN_S
-from outbox_core.tasks.output.model import End, Position
+from outbox_core.tasks.output.model import End, Plan, Position, Progress, progress_of
 from outbox_core.tasks.output.streams import STREAM, owner_of, stored_stream_of
 from outbox_core.tasks.sql.merged import read_receipts
 
@@ -48,6 +50,8 @@ _TASK_FIELDS = (
     "tenant_id", "event_id", "state", "outcome", "done_at", "replaced_by", "erased", "created_at", "first_created_at",
     f"trace.{STREAM}",
 )  # fmt: skip
+_PLAN_FIELDS = ("tenant_id", "related", "place")
+_CHORD_FIELDS = ("chord_id", "succeeded", "failed", "round", "ended_round")
 
 
 class MongoOutputReads:
@@ -71,6 +75,13 @@ class MongoOutputReads:
         receipts = {one["_id"]: StoredValue(stored_text(one, "value"), "") for one in found}
         return read_receipts(receipts, call_ids, None)
 
+    def plans(self, task_ids: Collection[str]) -> Sequence[Plan]:
+        query = {"related": {"$in": list(task_ids)}, **_unexpired(estimated_now(self._database))}
+        tasks = self._find(EFFECTS, query, [*_PLAN_FIELDS, "state", "outcome"], hint="related")
+        plans = [_plan(task, progress_of(StoredEffect(task))) for task in tasks]
+        chords = self._find(CHORDS, query, [*_PLAN_FIELDS, *_CHORD_FIELDS], hint="related")
+        return plans + [_plan(chord, _chord_progress(chord)) for chord in chords]
+
     def pages_at(self, starts: Collection[Position]) -> Sequence[Page]:
         found = self._find(OUTPUT, {"_id": {"$in": list(map(page_id, starts))}}, None)
         return list(map(decode_page, found))
@@ -90,6 +101,20 @@ class MongoOutputReads:
     def end(self, key: str) -> End:
         found = self._find(OUTPUT, _of_stream(key), None, sort=[("_id", -1)], limit=1)
         return next((decode_page(last).end for last in found), End())
+
+
+def _plan(document: Mapping[str, Any], progress: Progress) -> Plan:
+    place = stored_place(document.get("place")) or Place()
+    never_stored = {stored_text(document, "chord_id"), place.group, *place.ordinary, *place.publishes}
+    later = [one for one in stored_ids(document.get("related")) if one not in never_stored and not one.startswith("#")]
+    return Plan(stored_text(document, "tenant_id"), later, progress)
+
+
+def _chord_progress(chord: Mapping[str, Any]) -> Progress:
+    is_reopened = chord.get("round") != chord.get("ended_round")
+    if is_reopened or not (chord.get("succeeded") or chord.get("failed")):
+        return Progress.UNFINISHED
+    return Progress.SUCCEEDED if chord.get("succeeded") else Progress.FAILED
 
 
 class MongoOutput:

@@ -12,7 +12,7 @@ from outbox_core.common.ids import Id, as_id, require_event_id, require_id
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.output.model import OutputItem, OutputPage
-from outbox_core.tasks.output.polling import Batch, Cursor, read_batches
+from outbox_core.tasks.output.polling import Batch, Cursor, read_batches, read_streams
 from outbox_core.tasks.output.sources import Sources, Wanted
 from outbox_core.tasks.sql.rows import text_of_call
 
@@ -32,8 +32,8 @@ class OutputMethods(OutboxBase):
     def output(self, task_id: Id, after: int = 0, tenant: Id | None = None) -> Generator[OutputItem, None, None]:
         """Yield the items of a call's output after an offset, and wait for more until the call has ended.
 
-        This also waits while MongoDB is unavailable. Raises EffectNotFoundError if the id is unknown for 10 seconds.
-        In `OutboxTest` it never waits.
+        This also waits for the earlier tasks of its chain or chord, and while MongoDB is unavailable. In `OutboxTest`
+        it never waits. Raises EffectNotFoundError if the id is unknown for 10 seconds.
         """
         return self._follow(_Reader(self, _cursor(task_id, after, tenant)))
 
@@ -83,18 +83,18 @@ class OutputMethods(OutboxBase):
         """
         cursor = _cursor(task_id, 0 if after is None else after, tenant)
         _require_number("limit", limit, least=1)
-        if after is None:
-            with self.store.output.reading() as reads:
-                key = Sources(reads, [cursor.wanted]).source(cursor.wanted).key
-                last = reads.end(key).offset - 1 if key else 0
-            cursor = _cursor(task_id, max(0, last - limit), tenant)
-        reader = _Reader(self, cursor)
         items: list[OutputItem] = []
-        while len(items) < limit and not reader.has_ended:
-            batch = reader.read()
-            items += reader.take(batch)
-            if not batch.pages:
-                break
+        with self.store.output.reading() as reads:
+            source = Sources(reads, [cursor.wanted]).source(cursor.wanted)
+            if after is None and source.key:
+                last = reads.end(source.key).offset - 1
+                cursor = _cursor(task_id, max(0, last - limit), tenant)
+            reader = _Reader(self, cursor)
+            while len(items) < limit and not reader.has_ended:
+                batch = read_streams(reads, {reader.cursor: source})[reader.cursor]
+                items += reader.take(batch)
+                if not batch.pages:
+                    break
         return OutputPage(tuple(items[:limit]), reader.has_ended and len(items) <= limit)
 
 
@@ -127,12 +127,12 @@ class _Reader:
         """Ask for the next batch. In a test, the stream ends with the items that are stored."""
         if not self.is_in_test:
             return self._outbox.store.output_poller.submit(self.cursor)
-        batch = self.read()
+        batch = self._read()
         future: Future[Batch] = Future()
         future.set_result(batch._replace(has_ended=not batch.pages))
         return future
 
-    def read(self) -> Batch:
+    def _read(self) -> Batch:
         """Read the next batch now, even if it is empty."""
         with self._outbox.store.output.reading() as reads:
             result = read_batches(reads, [self.cursor])[self.cursor]

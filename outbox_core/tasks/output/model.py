@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from outbox_core.engine.model.states import State
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -102,6 +105,30 @@ class Page(NamedTuple):
         ]
 
 
+class Progress(IntEnum):
+    """How far a task or chord has come. Of several that precede a task, the one with the greatest value decides."""
+
+    SUCCEEDED = 0
+    FAILED = 1
+    """It has failed or was cancelled."""
+    UNFINISHED = 2
+
+
+def progress_of(task: StoredEffect) -> Progress:
+    """Return a task's progress. A replaced task has succeeded, because its replacement takes over the later steps."""
+    if task.has_failed:
+        return Progress.FAILED
+    return Progress.SUCCEEDED if task.state == State.DONE else Progress.UNFINISHED
+
+
+class Plan(NamedTuple):
+    """A stored task or chord, with the ids of durable tasks that come `later` in its canvas, the nearest first."""
+
+    tenant_id: str
+    later: Sequence[str]
+    progress: Progress
+
+
 class OutputReads(Protocol):
     """Reads from a majority, none of which sees older data than the one before it. Each may raise TransientError."""
 
@@ -113,6 +140,9 @@ class OutputReads(Protocol):
 
     def merged(self, call_ids: Collection[str]) -> Mapping[str, tuple[str, str]]:
         """Return the tenant and the id of the task that runs for each of these calls, if it was merged."""
+
+    def plans(self, task_ids: Collection[str]) -> Sequence[Plan]:
+        """Return the tasks and chords of all tenants that name one of these ids and have not expired."""
 
     def pages_at(self, starts: Collection[Position]) -> Sequence[Page]:
         """Return the pages that start exactly at these positions."""

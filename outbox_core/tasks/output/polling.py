@@ -19,7 +19,7 @@ from outbox_core.tasks.output.model import MAX_PAGE_ITEMS, Position
 from outbox_core.tasks.output.sources import Source, Sources
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.tasks.output.model import OutputReads, OutputStore, Page
     from outbox_core.tasks.output.sources import Wanted
@@ -65,7 +65,11 @@ def read_batches(reads: OutputReads, cursors: Collection[Cursor]) -> dict[Cursor
             found[cursor] = sources.source(cursor.wanted)
         except (EffectNotFoundError, InvalidInputError) as error:
             results[cursor] = error
+    return results | read_streams(reads, found)
 
+
+def read_streams(reads: OutputReads, found: Mapping[Cursor, Source]) -> dict[Cursor, Batch]:
+    """Return what follows each cursor in its stream."""
     # A quiet stream costs one index key. Only the others are read as ranges.
     starts = {cursor: cursor.start(source.key) for cursor, source in found.items() if source.key}
     exact = {start for cursor, start in starts.items() if cursor.is_aligned}
@@ -74,11 +78,12 @@ def read_batches(reads: OutputReads, cursors: Collection[Cursor]) -> dict[Cursor
     more, is_complete = reads.pages_from(ranges, _WINDOW) if ranges else ((), True)
     pages |= {page.start: page for page in more}
 
+    batches = {}
     for cursor, source in found.items():
         chain, is_all = _chain(pages, cursor.start(source.key), cursor.after + 1)
         is_quiet = not source.key or (cursor.is_aligned and not chain)
-        results[cursor] = Batch(chain, source.has_ended and (is_quiet or (is_all and is_complete)))
-    return results
+        batches[cursor] = Batch(chain, source.has_ended and (is_quiet or (is_all and is_complete)))
+    return batches
 
 
 def _chain(pages: dict[Position, Page], start: Position, next_offset: int) -> tuple[list[Page], bool]:

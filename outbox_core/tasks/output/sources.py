@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from outbox_core.common.ids import split_key
 from outbox_core.engine.model.outcomes import UNSUCCESSFUL_OUTCOMES
 from outbox_core.engine.model.states import State
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.tasks.output.model import Progress
+from outbox_core.tasks.output.planned import read_planned
 from outbox_core.tasks.output.streams import owner_of, stored_stream_of
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Mapping
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.tasks.output.model import OutputReads
+
+_T = TypeVar("_T")
 
 
 class Wanted(NamedTuple):
@@ -27,7 +31,7 @@ class Wanted(NamedTuple):
 
 
 class Source(NamedTuple):
-    """The stream of a call. Its `key` is "" if the output is erased."""
+    """The stream of a call. Its `key` is "" if the output is erased, or the call is a later task of a canvas."""
 
     key: str
     has_ended: bool
@@ -45,6 +49,12 @@ class Sources:
         unknown = {one.task_id for one in wanted if not self._candidates(one)}
         self._merged = reads.merged(unknown) if unknown else {}
         self._read(self._resolved(one).task_id for one in wanted)
+        unstored = unknown - self._merged.keys()
+        self._planned = read_planned(reads, unstored) if unstored else {}
+        # The end of its predecessor may have stored a task since the first read, even as an error link.
+        overdue = {one for one, by_tenant in self._planned.items() if set(by_tenant.values()) != {Progress.UNFINISHED}}
+        self._read_ids -= overdue
+        self._read(overdue)
         found = [task for by_tenant in self._tasks.values() for task in by_tenant.values()]
         owner_ids = [_owner_id(key) for key in map(stored_stream_of, found) if key]
         found = self._read([*owner_ids, *_replacing_ids(found)])
@@ -61,10 +71,7 @@ class Sources:
         return tasks
 
     def _candidates(self, wanted: Wanted) -> list[StoredEffect]:
-        by_tenant = self._tasks[wanted.task_id]
-        if own := by_tenant.get(wanted.tenant_id or wanted.current_tenant_id):
-            return [own]
-        return [] if wanted.tenant_id else list(by_tenant.values())
+        return _of_tenant(self._tasks[wanted.task_id], wanted)
 
     def _resolved(self, wanted: Wanted) -> Wanted:
         """Return the call that a merged one has become part of, or else the call itself."""
@@ -78,16 +85,24 @@ class Sources:
         """Return a call's stream. Raises EffectNotFoundError, or InvalidInputError if the tenant is ambiguous."""
         tasks = self._candidates(wanted) or self._candidates(self._resolved(wanted))
         if not tasks:
-            raise EffectNotFoundError(f"there is no task {wanted.task_id}; it may have expired")
-        if len(tasks) > 1:
-            raise InvalidInputError(f"several tenants have a task {wanted.task_id}; pass its tenant")
-        (task,) = tasks
+            return self._planned_source(wanted)
+        task = _only(tasks, wanted)
         key = stored_stream_of(task)
         owner = self._tasks[_owner_id(key)].get(task.tenant_id)
         if owner is None or stored_stream_of(owner) != key:
             return Source("", has_ended=True)
         has_ended = task.state in {State.DONE, State.FAILED} and not task.is_continued
         return Source(key, has_ended or self._has_failed(task, set()))
+
+    def _planned_source(self, wanted: Wanted) -> Source:
+        """Return the empty stream of a task that is not stored. It has ended if the task's canvas has failed."""
+        progress = _only(_of_tenant(self._planned.get(wanted.task_id, {}), wanted), wanted)
+        if progress is Progress.SUCCEEDED:
+            raise EffectNotFoundError(
+                f"there is no task {wanted.task_id}, and no durable task before it in its canvas is unfinished; "
+                "if it follows an ordinary task, make that durable, or read again when it has ended"
+            )
+        return Source("", has_ended=progress is Progress.FAILED)
 
     def _has_failed(self, task: StoredEffect, seen: set[str]) -> bool:
         """Return whether a task, or the canvas that has replaced it, has ended without success."""
@@ -96,6 +111,22 @@ class Sources:
             return task.state == State.FAILED or (task.state == State.DONE and task.outcome in UNSUCCESSFUL_OUTCOMES)
         others = (self._tasks[task_id].get(task.tenant_id) for task_id in task.replaced_by if task_id not in seen)
         return any(self._has_failed(other, seen) for other in others if other)
+
+
+def _of_tenant(by_tenant: Mapping[str, _T], wanted: Wanted) -> list[_T]:
+    """Return the entries of the tenants that the reader may mean."""
+    tenant_id = wanted.tenant_id or wanted.current_tenant_id
+    if tenant_id in by_tenant:
+        return [by_tenant[tenant_id]]
+    return [] if wanted.tenant_id else list(by_tenant.values())
+
+
+def _only(candidates: list[_T], wanted: Wanted) -> _T:
+    if not candidates:
+        raise EffectNotFoundError(f"there is no task {wanted.task_id}; it may have expired, or be an ordinary task")
+    if len(candidates) > 1:
+        raise InvalidInputError(f"several tenants have a task {wanted.task_id}; pass its tenant")
+    return candidates[0]
 
 
 def _owner_id(key: str) -> str:
