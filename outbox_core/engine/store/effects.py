@@ -20,6 +20,7 @@ from outbox_core.engine.model.effect import Effect, Enqueued, Holder
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.streams import STREAM_FIELDS, continued_stream
 from outbox_core.engine.pauses.effects_mongo import Pausing
 from outbox_core.engine.store.claiming import Claiming
 from outbox_core.engine.store.combined import CombinedWrites
@@ -146,7 +147,7 @@ class MongoEffectStore(
         by_id = {task_key(task.tenant_id, task.task_id): (task, position) for task, position in successors}
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
         fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
-        fields += ["origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS, TAGS]
+        fields += ["origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS, TAGS, *STREAM_FIELDS]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
@@ -158,6 +159,7 @@ class MongoEffectStore(
                 document = task_document(task.continuing(StoredEffect(old).claimed_at), now, revocations, position)
                 successor = self._continued(old, document, transaction) | inherited_deadline(old, document)
                 successor |= continued_tags(old, document)
+                successor |= continued_stream(old, successor)
                 if old.get("origin"):
                     successor["origin"] = {**old["origin"], "dependent": False, "provisional": False}
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)

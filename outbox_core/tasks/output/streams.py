@@ -1,7 +1,6 @@
 """Name the stream that a task writes to, and pass it on to the tasks that share it.
 
-A stream's key is the effect id of its call and the time of that call, because a task id can be used again. The tasks of
-`step.call` and a replacement carry the key in their trace context.
+The tasks of `step.call` and a replacement carry the stream's key in their trace context.
 """
 
 from __future__ import annotations
@@ -9,25 +8,24 @@ from __future__ import annotations
 import json
 from contextlib import contextmanager
 from contextvars import ContextVar
-from datetime import timedelta
 from hashlib import sha256
 from itertools import count
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key, split_key
 from outbox_core.engine.model.causes import current_cause
-from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.streams import STREAM, new_stream, stored_stream_of
 from outbox_core.engine.run.running import assigned
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
-    from datetime import datetime
 
     from outbox_core.engine.model.effect import Effect
-    from outbox_core.engine.model.stored import StoredEffect
 
-STREAM = "outbox_output"
-"""The trace entry with the key of the stream that a call writes to, unless that is a new one of its own."""
+__all__ = [
+    "STREAM", "is_shared", "owner_of", "positions_after", "sharing_stream", "stored_stream_of", "stream_of",
+    "with_writer", "writer_of",
+]  # fmt: skip
 
 WRITER = "outbox_writer"
 """The trace entry that names a call's position in a shared stream. A call that is made again has the same one."""
@@ -37,18 +35,7 @@ _positions: ContextVar[Iterator[str] | None] = ContextVar("outbox_output_positio
 
 def stream_of(effect: Effect) -> str:
     """Return the key of the stream that a running task writes to."""
-    return effect.trace.get(STREAM) or _new_key(effect.effect_id, effect.first_created_at or effect.created_at)
-
-
-def stored_stream_of(task: StoredEffect) -> str:
-    """Like `stream_of`, for a task in any state. An erased task has no stream, so this returns ""."""
-    if task.is_erased:
-        return ""
-    return task.trace_entry(STREAM) or _new_key(task.effect_id, task.first_created_at or task.created_at or EPOCH)
-
-
-def _new_key(effect_id: str, called_at: datetime) -> str:
-    return join_key(effect_id, str((called_at - EPOCH) // timedelta(milliseconds=1)))
+    return effect.trace.get(STREAM) or new_stream(effect.effect_id, effect.first_created_at or effect.created_at)
 
 
 def owner_of(key: str) -> str:

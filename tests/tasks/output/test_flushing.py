@@ -9,7 +9,7 @@ from outbox_core import AccessDeniedError, TransientError
 from outbox_core.engine.store.effects_codec import decode_effect
 from outbox_core.tasks.output.buffers import Buffer
 from outbox_core.tasks.output.model import Entry
-from tests.tasks.output.reading import pages, values
+from tests.tasks.output.reading import pages, shown, values
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T35")
@@ -161,3 +161,19 @@ def test_output_works_before_its_schema_step(app, work, say):
     app.outbox.store.maintenance.ensure_schema()
     assert "check" in pages(app).index_information()
     assert values(app, result) == ["early"]
+
+
+@pytest.mark.parametrize("starts_durable", [False, True])
+def test_the_stream_continues_after_an_ordinary_task_in_a_replacement(app, flows, say, starts_durable):
+    @app.task(name="shop.agent", bind=True)
+    def agent(self):
+        self.output.write("before")
+        rest = flows.plain.si(1) | say.si("after")
+        raise self.replace(say.si() | rest if starts_durable else rest)
+
+    result = agent.delay()
+    while app.outbox.run_slice("default").claimed:
+        pass
+    assert not app.outbox.output_page(result.id).has_ended
+    flows.work()
+    assert shown(app, result) == ["before", "after"]
