@@ -17,6 +17,7 @@ from outbox_core.errors import EffectNotFoundError
 from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.output_masking import OutputMask
 from outbox_core.tasks.display import one_line
+from outbox_core.tasks.output.api import MAX_OFFSET
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 @click.command("output")
 @click.argument("task_id")
 @click.option("--follow", "-f", is_flag=True, help="Print new items until the call has ended.")
-@click.option("--after", type=click.IntRange(0, 2**31), default=0, metavar="OFFSET", help="Start after this item.")
+@click.option("--after", type=click.IntRange(0, MAX_OFFSET), default=0, metavar="OFFSET", help="Start after this item.")
 @tenant_option
 @json_option
 def output(*, task_id: str, follow: bool, after: int, tenant: str | None, as_json: bool) -> None:

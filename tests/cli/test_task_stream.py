@@ -64,6 +64,7 @@ def test_each_item_is_one_line_of_text(shop):
     assert shop.run("call").output.splitlines() == lines
     assert shop.run("call", "--follow", "--after=1").output.splitlines() == lines[1:]
     assert shop.run("call", "--after=3").output == "no output found\n"
+    assert "--after" in shop.run("call", "--after=1000000001", code=2).output
 
 
 def test_a_later_task_of_a_chain_has_not_ended(shop):

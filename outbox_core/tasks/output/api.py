@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 UNKNOWN_S = 10.0
 """How long a reader waits for an unknown id, whose call may be in a transaction that has not committed yet."""
 
-_MAX_OFFSET = 10**9
+MAX_OFFSET = 10**9
 
 
 class OutputMethods(OutboxBase):
@@ -106,8 +106,8 @@ def _cursor(task_id: Id, after: int, tenant: Id | None) -> Cursor:
 
 
 def _require_number(name: str, value: object, *, least: int) -> None:
-    if not isinstance(value, int) or isinstance(value, bool) or not least <= value <= _MAX_OFFSET:
-        raise InvalidInputError(f"{name} must be a whole number from {least} to {_MAX_OFFSET:,}; got {value!r:.80}")
+    if not isinstance(value, int) or isinstance(value, bool) or not least <= value <= MAX_OFFSET:
+        raise InvalidInputError(f"{name} must be a whole number from {least} to {MAX_OFFSET:,}; got {value!r:.80}")
 
 
 class _Reader:
