@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.ids import is_built_in, join_key
 from outbox_core.common.pages import pages_of
+from outbox_core.common.tags import TAGS
 from outbox_core.engine.model.effect import ACCUMULATE
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.undo_data import uncalled_undos
@@ -103,11 +104,11 @@ class TaskEraser:
     def _erase(self, tasks: Sequence[StoredEffect]) -> SettleReport:
         report = SettleReport()
         for page in pages_of(tasks, TASKS_PER_WRITE):
-            new = [task for task in page if not task.is_erased]
+            new = [task for task in page if not _is_fully_erased(task)]
             if self.dry_run:
                 report += SettleReport(settled=len(new))
             else:
-                self._changer.erase_copies([task for task in page if task.is_erased])
+                self._changer.erase_copies([task for task in page if _is_fully_erased(task)])
                 report += self._changer.change(new)
         for task in tasks:
             self.leftovers.remove(task.effect_id)
@@ -156,6 +157,11 @@ class TaskEraser:
             self.leftovers.remove(effect_id)
         self._changer.results.await_workers()
         return self.leftovers.added_to(report, self._changer.results.remaining())
+
+
+def _is_fully_erased(task: StoredEffect) -> bool:
+    """Release 0.6.0 leaves a task's tags and output, so a task that still has tags is erased again."""
+    return task.is_erased and TAGS not in task.document
 
 
 def _is_shown(task: StoredEffect) -> bool:

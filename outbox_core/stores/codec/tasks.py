@@ -224,7 +224,7 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
         yield {**_NOT_SUSPENDED, OPEN_WAIT: {"$exists": False}}
         yield {"revoked": True}
     if not scan.with_erased:
-        yield {"erased": True}
+        yield {"erased": True, TAGS: {"$exists": False}}  # Release 0.6.0 leaves the tags of a task that it erases.
     if scan.workflows and scan_index(scan) != "tasks_in_workflows":
         yield {field: {"$exists": False} for field in _WORKFLOW_FIELDS}
     if TASK not in scan.kinds:
