@@ -52,7 +52,8 @@ _HELP = {
     TaskAction.CANCEL: "Cancel tasks that are not running.\n\nTheir results become REVOKED, and the rest of their "
     "chains never run. Failed tasks are cancelled only by id or with --state failed.",
     TaskAction.TERMINATE: "Stop running tasks, and cancel the others.\n\nThe tasks that they wait for are "
-    "terminated too. Add --state running to leave the others.",
+    "terminated too. Add --state running to leave the others. With --tag, it waits up to ten seconds for the runs to "
+    "stop, and also terminates the calls that they make meanwhile.",
     TaskAction.MOVE: "Move waiting and failed tasks to another queue.\n\nThey keep their times, order and limits.",
     TaskAction.ERASE: "Remove the data of tasks that have ended.\n\nTheir arguments, results, steps, signals, errors "
     "and logs are removed, and their ids are kept. Failed ones can no longer be retried. It refuses --all. It lists "
@@ -178,6 +179,8 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
                 total = counts.seen if action in {TaskAction.AGAIN, TaskAction.RETRY} else counts.settled
                 with progress_bar(action, lambda: total, hidden=as_json) as progress, ctrl_c() as stopping:
                     report = query.change(action, **options, as_of=counts.until, progress=progress, stopping=stopping)
+                if action in {TaskAction.CANCEL, TaskAction.TERMINATE}:
+                    _say_new_warnings(report, counts)
         if action is TaskAction.AGAIN and report.taken:
             say(f"{counted(report.taken, 'task')} already had a new call for this reason; another --why makes another")
         if task_ids and not with_calls:
@@ -225,6 +228,12 @@ def _report_counts(
         filters.report_left_out(outbox)
     if action in {TaskAction.CANCEL, TaskAction.TERMINATE}:
         report_unrelayed(outbox)
+
+
+def _say_new_warnings(report: SettleReport, counts: SettleReport) -> None:
+    for warning in report.warnings:
+        if warning not in counts.warnings:
+            say(warning)
 
 
 def _require_selection(

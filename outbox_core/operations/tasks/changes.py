@@ -136,15 +136,16 @@ class TaskChanger:
         self._by_filter = by_filter
         self._store = store
         self._runtime = runtime
-        self._action = action
+        self.action = action
         self._request = replace(request, terminate=action is TaskAction.TERMINATE)
-        self._terminated: set[str] = set()
+        self.terminated: set[str] = set()
+        """The effect ids of the running tasks that it has asked to stop."""
 
     def change(self, rows: Sequence[StoredEffect]) -> SettleReport:
         """Change the tasks that are still in a state that allows it."""
         report = SettleReport()
         # A scan finds a terminated task again until its worker has stopped it.
-        for tenant_id, of_tenant in by_tenant(row for row in rows if row.effect_id not in self._terminated).items():
+        for tenant_id, of_tenant in by_tenant(row for row in rows if row.effect_id not in self.terminated).items():
             tenant = self._store.tenant(tenant_id)
             report += self._settle(tenant, [row for row in of_tenant if row.state == State.FAILED])
             report += self.change_unfinished(tenant, [row for row in of_tenant if row.state != State.FAILED])
@@ -162,7 +163,7 @@ class TaskChanger:
         return self._settle_with(tenant, [row], replace(self._request, step_positions=positions))
 
     def _settle_with(self, tenant: TenantStore, rows: Sequence[StoredEffect], request: OperatorRequest) -> SettleReport:
-        settling = Settling.REPLAY if self._action is TaskAction.RETRY else Settling.DISCARD
+        settling = Settling.REPLAY if self.action is TaskAction.RETRY else Settling.DISCARD
         settler = PageSettler(tenant, self._runtime, settling, request, by_filter=self._by_filter)
         return settler.settle([letter_of_effect(tenant.tenant_id, row) for row in rows])
 
@@ -170,11 +171,11 @@ class TaskChanger:
         """Run, cancel or terminate effects of one tenant."""
         if not rows:
             return SettleReport()
-        stops_many = self._by_filter and self._action is not TaskAction.RUN
+        stops_many = self._by_filter and self.action is not TaskAction.RUN
         if stops_many and any(row.trace_entry(UNDOING) for row in rows):  # As when a cancellation is repeated.
             others = [row for row in rows if not row.trace_entry(UNDOING)]
             return self.change_unfinished(tenant, others) + SettleReport(warnings=(_UNDOS_LEFT,))
-        if self._action is TaskAction.RUN:
+        if self.action is TaskAction.RUN:
             count = len(run_now(tenant, self._runtime, rows, self._request))
         else:
             count = self._cancel(tenant, rows)
@@ -216,7 +217,7 @@ class TaskChanger:
             cancelled |= effects.cancel_matches(transaction, match_ids, self._request)
         if replaced:
             cancelled |= effects.cancel_replaced(transaction, replaced, self._request)
-        running = set(effect_ids) - cancelled if self._action is TaskAction.TERMINATE else set()
+        running = set(effect_ids) - cancelled if self.action is TaskAction.TERMINATE else set()
         terminated = {one for one in running if effects.terminate(transaction, one, self._request)}
         is_bulk = self._by_filter and len(rows) >= _BULK_ROWS
         undoing = Undoing(effects, entropy, transaction)
@@ -248,7 +249,7 @@ class TaskChanger:
 
     def _follow_up(self, tenant: TenantStore, rows: Sequence[StoredEffect], stopped: _Stopped) -> None:
         """After the commit, revoke the dependent tasks and announce the stored calls."""
-        self._terminated |= stopped.terminated
+        self.terminated |= stopped.terminated
         self._revoke(tenant, stopped.dependents, in_bulk=False)
         self._revoke(tenant, stopped.undone_in_bulk, in_bulk=True)
         for name in {call.queue for call in stopped.calls}:

@@ -13,6 +13,7 @@ from outbox_core.admin.dead_letters import SettleReport, require_rate
 from outbox_core.admin.operator_request import OperatorRequest, operator_request
 from outbox_core.common.ids import is_text, require_event_id
 from outbox_core.common.limits import DEFAULT_RATE, DONE_TTL
+from outbox_core.common.pages import pages_of
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.order import EPOCH, in_ms
@@ -52,6 +53,7 @@ from outbox_core.operations.tasks.selecting import (
     without_suspended,
 )
 from outbox_core.operations.tasks.signals import Signaller, operator_signal
+from outbox_core.operations.tasks.terminating import left_running, terminate_rest
 from outbox_core.operations.tasks.undo_preview import preview_undos
 from outbox_core.operations.tasks.unstored import scheduled_since, unstored_members
 from outbox_core.tasks.scan import WITH_ERRORS, TaskPosition, TaskScan
@@ -196,6 +198,10 @@ class TaskQuery:
         With `without_undo`, both skip the undos of these tasks and of the tasks that they wait for.
         "move" moves them `to` another queue. "erase" removes the data of ended tasks, and refuses unfinished ones.
 
+        A cancellation by filter has a warning if it leaves running tasks. A termination by tag waits up to ten seconds
+        for its runs to stop, and also terminates the matching calls that were made meanwhile, even after `as_of`.
+        Its `failures` name the tasks that are still unfinished then.
+
         "erase" lists what it leaves in the report's `remains`. `with_calls` also erases the tasks that these have
         called, or were followed or replaced by. Unless `without_postgres`, it needs the workers' PostgreSQL.
 
@@ -264,12 +270,38 @@ class TaskQuery:
         refused = survey(self._reviews(scan, request), request) if needs_survey else SettleReport()
         if dry_run:
             undos = SettleReport(undos=() if without_undo else preview_undos(self._reader, scan, wanted))
-            return report + unstored + self._count_changes(scan, from_step) + refused + undos
+            counts = self._count_changes(scan, from_step)
+            return report + unstored + counts + refused + undos + self._left_running(wanted)
         pages = self._reader.pages(scan, size)
         if wanted is TaskAction.RUN:
             pages = chain(pages, scheduled_since(self._reader, asked, until, size))
         pages = chain(pages, changed_meanwhile(self._reader, wanted, scan, size))
-        return unstored + _apply(changer, pages, limiter, report, progress)
+        report = _apply(changer, pages, limiter, report, progress)
+        report = self._terminate_rest(runtime, changer, limiter, report, progress)
+        return unstored + report + self._left_running(wanted)
+
+    def _left_running(self, action: TaskAction) -> SettleReport:
+        if action is not TaskAction.CANCEL or self._ids or TaskState.RUNNING not in self._scan.states:
+            return SettleReport()
+        return left_running(self._reader, self._scan_now())
+
+    def _terminate_rest(
+        self,
+        runtime: Runtime,
+        changer: TaskChanger | DataChanger,
+        limiter: RateLimiter,
+        report: SettleReport,
+        progress: Callable[[SettleReport], object] | None,
+    ) -> SettleReport:
+        """Continue a termination by tag. For any other change, return the report as it is."""
+        if not (self._scan.tags and isinstance(changer, TaskChanger) and changer.action is TaskAction.TERMINATE):
+            return report
+
+        def terminate(rows: Sequence[StoredEffect], so_far: SettleReport) -> SettleReport:
+            pages = iter(pages_of(rows, min(_CHANGED_ROWS, limiter.rate)))
+            return _apply(changer, pages, limiter, so_far, progress)
+
+        return terminate_rest(replace(self._reader, runtime=runtime), self._scan_now, changer, terminate, report)
 
     def _postgres(self, *, optional: bool) -> PostgresAccess:
         if self._outbox is None:

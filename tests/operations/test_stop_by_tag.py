@@ -1,0 +1,64 @@
+"""Cancelling and terminating by tag while tasks run, and erasing what release 0.6.0 has left."""
+
+import pytest
+
+from outbox_core.engine.model.causes import UNDOING
+from outbox_core.operations.tasks import terminating
+from tests.operations.test_find_by_tag import DONE, USER, given, inherited
+from tests.operations.test_find_tasks import DAY, OPERATOR, ids, outbox_on, row
+
+
+@pytest.fixture
+def effects(mongo_harness):
+    """The collection of tasks, with a running task of each of two users."""
+    now = mongo_harness.now()
+    running = {"state": "claimed", "claim_id": "c", "claimed_by": "w", "claimed_at": now, "not_before": now + DAY}
+    collection = mongo_harness.database["trigger_effects"]
+    collection.insert_one(row(now, "export", **given(user="42"), **running))
+    collection.insert_one(row(now, "other", **given(user="7"), **running))
+    return collection
+
+
+@pytest.fixture
+def find(mongo_harness):
+    return outbox_on(mongo_harness).find_tasks
+
+
+@pytest.mark.usefixtures("effects")
+@pytest.mark.parametrize("dry_run", [True, False])
+def test_a_cancellation_counts_the_running_tasks_that_it_leaves(find, dry_run):
+    report = find(tags=USER).change("cancel", **OPERATOR, dry_run=dry_run)
+    (warning,) = report.warnings
+    assert ("not cancelled (1)" in warning, "outbox tasks terminate" in warning, report.seen) == (True, True, 0)
+    assert find(tags=USER, state="scheduled").change("cancel", **OPERATOR, dry_run=dry_run).warnings == ()
+
+
+def test_a_termination_also_stops_the_call_of_a_run_that_has_succeeded(mongo_harness, effects, find):
+    def succeed(report):
+        running = {"event_id": "export", "state": "claimed"}
+        if report.settled and effects.update_one(running, {"$set": DONE}).matched_count:
+            later = mongo_harness.now() + 2 * DAY
+            effects.insert_one(row(later, "next", **inherited(user="42")))
+            effects.insert_one(row(later, "undo", **inherited(user="42"), trace={UNDOING: "1"}))
+
+    report = find(tags=USER).change("terminate", **OPERATOR, progress=succeed)
+    assert (report.settled, report.taken, report.failed, report.warnings) == (1, 1, 0, ())
+    assert ids(find(state="cancelled")) == ["next"]
+
+
+@pytest.mark.usefixtures("effects")
+def test_a_termination_fails_for_a_run_that_does_not_stop(find, monkeypatch):
+    monkeypatch.setattr(terminating, "may_have_workers", lambda _store: True)
+    monkeypatch.setattr(terminating, "STOP_WAIT_S", 0.2)
+    report = find(tags=USER).change("terminate", **OPERATOR)
+    assert (report.settled, report.failed, list(report.failures.values())) == (0, 1, ["shop.ship is still unfinished"])
+    assert "outbox tasks pause" in report.warnings[0]
+
+
+def test_a_task_that_release_0_6_has_erased_loses_its_tags_and_output(mongo_harness, find):
+    database = mongo_harness.database
+    task = row(mongo_harness.now(), "export", **given(user="42"), **DONE, erased=True)
+    database["trigger_effects"].insert_one(task)
+    database["task_output"].insert_one({"_id": f"{task['_id']}|1", "tenant_id": "default", "items": ["secret"]})
+    assert find(tags=USER).change("erase", **OPERATOR).settled == 1
+    assert (ids(find(tags=USER)), database["task_output"].count_documents({})) == ([], 0)
