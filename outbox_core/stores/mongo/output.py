@@ -15,6 +15,7 @@ from outbox_core.engine.keys.unique import receipt_key
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_values import StoredValue
+from outbox_core.engine.model.streams import STREAM, stored_stream_of
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.results_codec import RESULTS, tasks_filter
 from outbox_core.engine.workflows.chords_codec import CHORDS
@@ -28,7 +29,7 @@ from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.task_data.base import SCAN_S
 from outbox_core.tasks.output.model import End, Plan, Position, Progress, progress_of
-from outbox_core.tasks.output.streams import STREAM, owner_of, stored_stream_of
+from outbox_core.tasks.output.streams import owner_of
 from outbox_core.tasks.sql.merged import read_receipts
 
 if TYPE_CHECKING:

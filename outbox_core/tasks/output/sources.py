@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from outbox_core.common.ids import split_key
 from outbox_core.engine.model.outcomes import UNSUCCESSFUL_OUTCOMES
 from outbox_core.engine.model.states import State
+from outbox_core.engine.model.streams import stored_stream_of
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.output.model import Progress
 from outbox_core.tasks.output.planned import read_planned
-from outbox_core.tasks.output.streams import owner_of, stored_stream_of
+from outbox_core.tasks.output.streams import owner_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping

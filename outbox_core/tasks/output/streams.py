@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key, split_key
 from outbox_core.engine.model.causes import current_cause
-from outbox_core.engine.model.streams import STREAM, new_stream, stored_stream_of
+from outbox_core.engine.model.streams import STREAM, new_stream
 from outbox_core.engine.run.running import assigned
 
 if TYPE_CHECKING:
@@ -22,10 +22,6 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import Effect
 
-__all__ = [
-    "STREAM", "is_shared", "owner_of", "positions_after", "sharing_stream", "stored_stream_of", "stream_of",
-    "with_writer", "writer_of",
-]  # fmt: skip
 
 WRITER = "outbox_writer"
 """The trace entry that names a call's position in a shared stream. A call that is made again has the same one."""

@@ -160,14 +160,14 @@ def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_last(countin
         return spent(harness, lambda: dispatch_slices(harness.store, runtime))
 
     sweep()
-    # The tick's read and its write, three looks for due work, and what was lifted.
-    assert sweep() == 6
+    # The tick's read and its write, three looks for due work, what was lifted, and the idle limiters.
+    assert sweep() == 7
     for scope in (TENANT, BOT, Scope(PauseKind.SUBSCRIPTION, ACME, "s")):
         harness.store.pauses.pause(scope, said())
-    assert sweep() == 6
+    assert sweep() == 7
 
 
-@pytest.mark.parametrize(("events", "sweep_commands"), [(1, 8), (30, 9), (300, 9)])
+@pytest.mark.parametrize(("events", "sweep_commands"), [(1, 9), (30, 10), (300, 10)])
 def test_the_backlog_of_a_paused_tenant_costs_a_fixed_number_of_commands(
     counting_harness: MongoHarness, events: int, sweep_commands: int
 ) -> None:
