@@ -3,8 +3,8 @@
     python -m benchmarks [--quick] [--all | --cases a,b] [--pairs N] [--release REVISION] [--out FILE]
 
 By default, this runs the cases that docs/benchmarks.md shows. Results are written as JSON, and every case prints its
-tables when it is done. `python -m benchmarks.report FILE` renders them into that page. The method of each case is in
-its docstring in benchmarks/cases.
+tables when it is done. `python -m benchmarks.report FILE` renders them into that page and the README. The method of
+each case is in its docstring in benchmarks/cases.
 
 Keep the machine idle. A run starts and stops its own servers and workers on free ports, and installs each peer in a
 separate environment under .bench. That folder must be on a disk: in memory, fsync is free, which favours contestants

@@ -8,6 +8,8 @@ from collections.abc import Sequence  # noqa: TC003 - a field's type
 from dataclasses import asdict, dataclass
 from typing import Any
 
+NOT_MEASURED = "not measured"
+
 
 @dataclass(frozen=True, slots=True)
 class Spread:
@@ -30,6 +32,22 @@ class Spread:
     def text(self, digits: int = 3) -> str:
         """Return it as `median (least to most)`."""
         return f"{number(self.median, digits)} ({number(self.least, digits)} to {number(self.most, digits)})"
+
+
+def figure_at(case: dict[str, Any], path: str) -> Any:  # noqa: ANN401 - JSON
+    """Return a case's figure, whose keys are separated by slashes. Raises LookupError."""
+    found = case["figures"]
+    for key in path.split("/"):
+        found = found[key]
+    return found
+
+
+def in_each_round(case: dict[str, Any], path: str) -> list[float]:
+    """Return a figure's value in each round. It is stored as a spread, a list or one number."""
+    found = figure_at(case, path)
+    if isinstance(found, dict):
+        return list(found["values"])
+    return found if isinstance(found, list) else [found]
 
 
 def ratios(ours: Sequence[float], theirs: Sequence[float]) -> Spread:

@@ -1,4 +1,4 @@
-"""Publish the results of one run in docs/benchmarks.md, between its markers, and keep them as benchmarks/results.json.
+"""Publish a run between the markers of docs/benchmarks.md and README.md, and keep it as benchmarks/results.json.
 
     python -m benchmarks.report RESULTS.json [--print]
 
@@ -21,6 +21,7 @@ from benchmarks.summary import SHOWN, summary
 from benchmarks.targets import judged, table
 
 PAGE = Path(__file__).parents[1] / "docs" / "benchmarks.md"
+README = Path(__file__).parents[1] / "README.md"
 STORED = Path(__file__).with_name("results.json")
 
 
@@ -37,6 +38,15 @@ def with_block(page: str, name: str, text: str) -> str:
 def blocks(results: dict[str, Any]) -> dict[str, str]:
     """Return the text of each block."""
     return {**summary(results["cases"]), "machine": f"{run_of(results)}\n\n{versions(results)}"}
+
+
+def pages(results: dict[str, Any]) -> dict[Path, str]:
+    """Return the text of the page and of the README, with these results in their blocks."""
+    texts = {path: path.read_text("utf-8") for path in (PAGE, README)}
+    for name, text in blocks(results).items():
+        path = README if name == "headlines" else PAGE
+        texts[path] = with_block(texts[path], name, text)
+    return texts
 
 
 def complete(results: dict[str, Any]) -> str:
@@ -99,12 +109,12 @@ def main() -> None:
         sys.exit(f"{given.results} lacks {', '.join(failed)}; a run with a failed case cannot be published")
     if shown != SHOWN:
         results = _merged(_read(STORED), results)
-    page = PAGE.read_text("utf-8")
-    for name, text in blocks(results).items():
-        page = with_block(page, name, text)
-    PAGE.write_text(page, "utf-8")
+    for path, text in pages(results).items():
+        path.write_text(text, "utf-8")
     STORED.write_text(json.dumps(results, indent=1) + "\n", "utf-8")
-    print(f"wrote {PAGE} and {STORED}")
+    print(f"wrote {PAGE}, {README} and {STORED}")
+    if kept := sorted(SHOWN - shown):
+        print(f"not in this run, so their earlier figures remain: {', '.join(kept)}")
 
 
 if __name__ == "__main__":

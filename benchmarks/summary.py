@@ -7,7 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.figures import Spread, number, ratios
+from benchmarks.figures import NOT_MEASURED, Spread, figure_at, in_each_round, number, ratios
+from benchmarks.templating import TEMPLATES, cases_in, filled
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,7 +22,6 @@ Reader = Callable[[dict[str, Any]], Pair]
 HIGHER, LOWER, NEITHER = 1, -1, 0
 """Which of a row's two figures is the better one."""
 
-NOT_MEASURED = "not measured"
 _OURS = "effect-outbox"
 
 
@@ -35,24 +35,9 @@ class Row:
     better: int = NEITHER
 
 
-def _at(case: dict[str, Any], path: str) -> Any:  # noqa: ANN401 - JSON
-    found = case["figures"]
-    for key in path.split("/"):
-        found = found[key]
-    return found
-
-
-def _rounds(case: dict[str, Any], path: str) -> list[float]:
-    """Return a figure's value in each round. It is stored as a spread, a list or one number."""
-    found = _at(case, path)
-    if isinstance(found, dict):
-        return list(found["values"])
-    return found if isinstance(found, list) else [found]
-
-
 def _figures(first: str, second: str) -> Reader:
     def read(case: dict[str, Any]) -> Pair:
-        ours, theirs = _rounds(case, first), _rounds(case, second)
+        ours, theirs = in_each_round(case, first), in_each_round(case, second)
         ratio = ratios(ours, theirs) if all(theirs) else None
         return Spread.of(ours).median, Spread.of(theirs).median, ratio
 
@@ -60,7 +45,7 @@ def _figures(first: str, second: str) -> Reader:
 
 
 def _counts(first: str, second: str) -> Reader:
-    return lambda case: (_at(case, first), _at(case, second), None)
+    return lambda case: (figure_at(case, first), figure_at(case, second), None)
 
 
 def _median(cell: str) -> float:
@@ -72,7 +57,7 @@ def _cells(row: int, first: int, second: int, ratio: str) -> Reader:
 
     def read(case: dict[str, Any]) -> Pair:
         cells = case["tables"][0]["rows"][row]
-        return _median(cells[first]), _median(cells[second]), Spread.of(_rounds(case, ratio))
+        return _median(cells[first]), _median(cells[second]), Spread.of(in_each_round(case, ratio))
 
     return read
 
@@ -254,14 +239,15 @@ TABLES = {
 }
 """The columns and rows of each block of the page."""
 
-SHOWN = frozenset({"pages", *(row.case for _, rows in TABLES.values() for row in rows)})
-"""The cases that the page shows."""
+IN_TABLES = frozenset({"pages", *(row.case for _, rows in TABLES.values() for row in rows)})
+SHOWN = IN_TABLES.union(*map(cases_in, TEMPLATES.values()))
+"""The cases that the page and the README show."""
 
 
 def summary(cases: dict[str, Any]) -> dict[str, str]:
     """Return the Markdown of each block that has figures."""
     tables = {name: _table(columns, rows, cases) for name, (columns, rows) in TABLES.items()}
-    return {**tables, "pages": _pages(cases.get("pages", {}))}
+    return {**tables, **filled(cases), "pages": _pages(cases.get("pages", {}))}
 
 
 def _table(columns: Sequence[str], rows: Sequence[Row], cases: dict[str, Any]) -> str:

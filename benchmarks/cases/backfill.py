@@ -159,9 +159,10 @@ def run_beside_live_events(kind: str, bench: Bench) -> Outcome:
         _require_order(past)
     waits = [started_at[event_number] - at for event_number, at in published.items()]
     seconds = max(started_at.values()) - min(published.values())
+    figures = {"seconds": seconds, "median_wait": percentile(waits, 0.5), "longest_wait": max(waits)}
     columns = ("past events run once", "s", "live events", "their start, s: median", "longest")
     row = [f"{len(past):,}", number(seconds), str(len(waits)), number(percentile(waits, 0.5)), number(max(waits))]
-    return Outcome({"longest_wait": max(waits)}, [Table(f"{count:,} events for {_SUBSCRIBERS[kind]}", columns, [row])])
+    return Outcome(figures, [Table(f"{count:,} events for {_SUBSCRIBERS[kind]}", columns, [row])])
 
 
 def run_memory(bench: Bench) -> Outcome:
@@ -177,7 +178,9 @@ def run_memory(bench: Bench) -> Outcome:
                 raise RuntimeError("the backfill has not stored one launch for each event")
         peaks.append(peak_mb)
         rows.append([f"{count:,}", number(seconds), number(peak_mb)])
-    return Outcome({"growth": peaks[1] / peaks[0]}, [Table("The memory of a backfill", ("events", "s", "MB"), rows)])
+    few_mb, many_mb = peaks
+    figures = {"growth": many_mb / few_mb, "few_mb": few_mb, "many_mb": many_mb}
+    return Outcome(figures, [Table("The memory of a backfill", ("events", "s", "MB"), rows)])
 
 
 CASES = (

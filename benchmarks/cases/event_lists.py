@@ -112,16 +112,22 @@ def run(bench: Bench) -> Outcome:
         _fill(stage, few // _TENANTS + 1, many // _TENANTS, began)
         large = _pages(stage, began)
         search = stage.outbox.find_events(search="nobody@")
-        searched = [number(search.page().looked), number(max(_ms(search.page, _ROUNDS)))]
+        searched = search.page().looked
+        search_ms = max(_ms(search.page, _ROUNDS))
     pages = [[name, *map(number, (median(small[name]), median(large[name]), max(large[name])))] for name in small]
     writes = [[name, *map(number, (plain, indexed, indexed / plain))] for name, (plain, indexed) in publishing.items()]
+    search_row = [number(searched), number(search_ms)]
     figures = {
+        "fastest_ms": min(map(median, large.values())),
+        "slowest_ms": max(map(median, large.values())),
+        "searched": searched,
+        "search_ms": search_ms,
         "growth": max(map(median, large.values())) / max(map(median, small.values())),
         "publish": publishing["publish"][1] / publishing["publish"][0],
     }
     tables = [
         Table("Pages of events", ("filter", f"{few:,} events, ms", f"{many:,} events, ms", "slowest, ms"), pages),
-        Table("A search that finds nothing", ("events read for a page", "slowest, ms"), [searched]),
+        Table("A search that finds nothing", ("events read for a page", "slowest, ms"), [search_row]),
         Table("Publishing", ("call", "without the indexes, ms", "with them, ms", "ratio"), writes),
     ]
     return Outcome(figures, tables)

@@ -104,6 +104,8 @@ def run(bench: Bench) -> Outcome:
     figures = {
         "write": beside.write_ms / alone.write_ms,
         "idle": beside.idle_ms / alone.idle_ms,
+        "idle_alone_ms": alone.idle_ms,
+        "idle_beside_ms": beside.idle_ms,
         "longest_ms": {way: max(own) for way, own in delays_ms.items()},
         "gaps": gaps,
     }

@@ -176,7 +176,9 @@ def _overrides(bench: Bench) -> Figures:
     without, overridden = (_idle_reads(counts, seconds) for counts in used)
     figures = {f"{name} without overrides": value for name, value in without.items()}
     figures |= {f"{name} with overrides": value for name, value in overridden.items()}
-    return {**figures, "ratio of their sums": sum(overridden.values()) / sum(without.values())}
+    figures["sum without overrides"] = sum(without.values())
+    figures["sum with overrides"] = sum(overridden.values())
+    return {**figures, "ratio of their sums": figures["sum with overrides"] / figures["sum without overrides"]}
 
 
 def _run(title: str, measure: Callable[[Bench], Figures], bench: Bench) -> Outcome:

@@ -10,11 +10,12 @@ import pytest
 
 from benchmarks import report
 from benchmarks.cases.all import CASES
-from benchmarks.figures import Spread
+from benchmarks.figures import NOT_MEASURED, Spread
 from benchmarks.provenance import run_of, versions
-from benchmarks.report import PAGE, STORED, blocks, with_block
-from benchmarks.summary import NOT_MEASURED, SHOWN, summary
+from benchmarks.report import PAGE, README, STORED, blocks, pages
+from benchmarks.summary import IN_TABLES, SHOWN, summary
 from benchmarks.targets import judged
+from benchmarks.templating import PLACEHOLDER, TEMPLATES, filled
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,23 +33,71 @@ def chords(ours: list[float], celery: list[float]) -> dict[str, Any]:
     return case({"durable": Spread.of(ours).document(), "Celery": Spread.of(celery).document()})
 
 
-def test_the_page_is_generated_from_the_stored_results() -> None:
-    page = PAGE.read_text("utf-8")
-    made = blocks(stored())
-    assert set(re.findall(r"<!-- begin (\w+) -->", page)) == made.keys()
-    for name, text in made.items():
-        assert with_block(page, name, text) == page, f"run `python -m benchmarks.report {STORED}`"
+@pytest.fixture
+def copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the report write to copies of its files."""
+    for name, original in (("PAGE", PAGE), ("README", README), ("STORED", STORED)):
+        monkeypatch.setattr(report, name, tmp_path / name)
+        (tmp_path / name).write_bytes(original.read_bytes())
+
+
+def test_the_page_and_the_readme_are_generated_from_the_stored_results() -> None:
+    made = pages(stored())
+    assert set(re.findall(r"<!-- begin (\w+) -->", "".join(made.values()))) == {*blocks(stored()), *TEMPLATES}
+    for path, text in made.items():
+        assert path.read_text("utf-8") == text, f"run `python -m benchmarks.report {STORED}`"
+
+
+def test_every_table_of_the_page_is_in_a_block() -> None:
+    prose = re.sub(r"<!-- begin .*?<!-- end ", "", PAGE.read_text("utf-8"), flags=re.DOTALL)
+    assert "|---" not in prose
+
+
+def whole_run() -> dict[str, Any]:
+    """Return one run of every published case, in which each figure of a template is 1,234."""
+    cases = {name: case({}) for name in SHOWN} | stored()["cases"]
+    for one in cases.values():
+        one.pop("run", None)
+    for placeholder in PLACEHOLDER.finditer("".join(TEMPLATES.values())):
+        *parents, name = placeholder["path"].split("/")
+        figures = cases[placeholder["case"]]["figures"]
+        for parent in parents:
+            figures = figures.setdefault(parent, {})
+        figures[name] = 1_234
+    return stored() | {"began": "2030-01-02 10:00", "cases": cases}
+
+
+@pytest.mark.usefixtures("copies")
+def test_a_whole_run_replaces_every_figure_and_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "whole.json"
+    path.write_text(json.dumps(whole_run()))
+    monkeypatch.setattr("sys.argv", ["report", str(path)])
+    report.main()
+
+    page, readme = report.PAGE.read_text("utf-8"), report.README.read_text("utf-8")
+    assert re.findall(r"\d{4}-\d\d-\d\d", page) == ["2030-01-02"]
+    assert "| Call to start | 1,234 |" in page
+    assert "| Duration of `delay()` | 1,234.0 ms | 1,234.0 ms |" in readme
+    assert not re.search(rf"[{{}}]|{NOT_MEASURED}", page)
+
+
+def test_a_template_waits_for_all_its_cases_and_names_a_missing_figure() -> None:
+    waiting = {"undo-waiting": case({"longest_wait": [1.0, 2.0, 9.0]})}
+    assert filled(waiting) == {}
+    text = filled(waiting | {"undo-calling": case({})})["undos"]
+    assert "| A signal | 2.00 |" in text
+    assert f"| A task with an undo of its own | {NOT_MEASURED} |" in text
 
 
 def test_the_page_shows_only_cases_that_exist() -> None:
     assert {one.name for one in CASES} >= SHOWN
 
 
-def test_the_published_run_has_every_figure_and_took_at_most_45_minutes() -> None:
+def test_the_published_run_has_every_figure_and_its_tables_took_at_most_45_minutes() -> None:
     results = stored()
     assert NOT_MEASURED not in "".join(blocks(results).values())
     assert not results["quick"]
-    assert sum(one["seconds"] for one in results["cases"].values()) <= 45 * 60
+    assert sum(results["cases"][name]["seconds"] for name in IN_TABLES) <= 45 * 60
 
 
 def test_a_run_with_a_failed_case_is_not_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,10 +111,8 @@ def test_a_run_with_a_failed_case_is_not_published(tmp_path: Path, monkeypatch: 
         report.main()
 
 
+@pytest.mark.usefixtures("copies")
 def test_a_partial_run_replaces_only_its_cases_and_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, original in (("PAGE", PAGE), ("STORED", STORED)):
-        monkeypatch.setattr(report, name, tmp_path / name)
-        (tmp_path / name).write_bytes(original.read_bytes())
     cases = {"chords": chords([1.0], [4.0]), "ticks": case({"ratio": 1})}
     cases["steps-temporal"] = case({})  # It is skipped if Temporal is not installed.
     path = tmp_path / "partial.json"
@@ -125,7 +172,7 @@ def test_a_version_is_not_that_of_a_package_with_a_longer_name() -> None:
 def test_print_shows_every_table_and_target_and_writes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for name in ("PAGE", "STORED"):
+    for name in ("PAGE", "README", "STORED"):
         monkeypatch.setattr(report, name, tmp_path / name)
     monkeypatch.setattr("sys.argv", ["report", str(STORED), "--print"])
     report.main()
