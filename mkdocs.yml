@@ -13,28 +13,6 @@ markdown_extensions:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            heading_level: 3
-            inherited_members: true
-            members_order: alphabetical
-            separate_signature: true
-            show_bases: true
-            show_if_no_docstring: true
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-            # Only workers and commands use these. CONTRIBUTING.md lists them.
-            filters:
-              - "!^_|^outbox_|^start_strategy$"
-              - "!^(store|postgres|lifecycle|is_lifecycle_known|main_database|databases|runtime|finder|tasks)$"
-              - "!^(require_.*schema|blocking_schema|flush_.*|redirected|reload_settings|watch_lifecycle|hint)$"
-              - "!^(drain_tenant|run_.*(slice|turn)|poll_consumer|enqueue.*|.*_tick)$"
-              - "!^(wake_consumers|repair_undrained|prune_more)$"
 
 nav:
   - Start: [index.md, tutorial.md, concepts.md, guarantees.md, comparison.md, benchmarks.md, glossary.md]

@@ -25,7 +25,8 @@ def all_programs():
     for file in files:
         path = file.as_posix()
         is_hidden = any(part.startswith(".") for part in file.parts)
-        if not is_hidden and path != _DELIBERATE_MISTAKES:
+        is_generated = path.endswith("-api.md")  # Its examples are those of the docstrings.
+        if not is_hidden and not is_generated and path != _DELIBERATE_MISTAKES:
             for position, code in enumerate(programs_of(path)):
                 yield path, position, ast.parse(code)
 

@@ -13,11 +13,13 @@ from click.testing import CliRunner
 
 import outbox_core
 from outbox_core.cli import outbox
+from outbox_core.testing import OutboxTest
+from tests.manual.api_pages import PAGES, generated_page
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/reference/python-api.md").read_text("utf-8")
-ALL_PAGES = "\n".join(path.read_text("utf-8") for path in ROOT.glob("docs/reference/*-api.md"))
-ENTRY = re.compile(r"^::: outbox_core\.(\S+)$", re.MULTILINE)
+ALL_PAGES = "\n".join(path.read_text("utf-8") for path in PAGES)
+ENTRY = re.compile(r'^<a id="outbox_core\.(\S+)"></a>$', re.MULTILINE)
 GUARANTEE_ID = re.compile(r"\b[A-Z]\d\d\b")
 
 
@@ -54,6 +56,25 @@ def test_each_essential_name_has_an_example_that_works(tmp_path):
 
 def test_the_example_of_using_works_in_a_real_transaction(tmp_path, mongo_server):
     assert "Outbox.using" in run_examples(tmp_path, ["tasks", "transaction"], mongo_server.url)
+
+
+def test_the_pages_are_current():
+    stale = [page.name for page in PAGES if page.read_text("utf-8") != generated_page(page)]
+    assert not stale, "run `python -m tests.manual.api_pages`"
+
+
+def test_the_pages_show_signatures_and_fields_without_the_site():
+    assert "outbox.subscribe(\n    tenant: Id,\n" in ALL_PAGES
+    assert "- `concurrency: int | None = None`: How many calls" in ALL_PAGES
+    assert "- `is_cancelled: bool`: Whether" in ALL_PAGES
+
+
+def test_the_pages_have_every_method():
+    internal = (ROOT / "CONTRIBUTING.md").read_text("utf-8").partition("## Compatibility")[2].partition("\n## ")[0]
+    patterns = {outbox_core.Outbox: r"^### `outbox\.(\w+)", OutboxTest: r"^(?:#### `OutboxTest\.|- `)(\w+)"}
+    for cls, pattern in patterns.items():
+        documented = {*re.findall(pattern, ALL_PAGES, re.MULTILINE), *re.findall(r"`(\w+)", internal)}
+        assert {name for name in dir(cls) if not name.startswith("_")} <= documented
 
 
 def test_public_docstrings_have_no_guarantee_ids():

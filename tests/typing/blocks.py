@@ -60,19 +60,20 @@ _NAMES_BY_MODULE = {
 _BLOCK = re.compile(
     r"^ *(?P<fence>`{3,}|~{3,}) *(?:py|python3?|pycon)\b.*\n(?P<code>(?s:.*?))^ *(?P=fence)", re.MULTILINE
 )
-_REFERENCE_ENTRY = re.compile(r"^::: (\S+)\.([A-Z]\w+)$", re.MULTILINE)
+_REFERENCE_ENTRY = re.compile(r'^<a id="(\S+)\.([A-Z]\w+)"></a>$', re.MULTILINE)
+_API_PAGES = sorted(ROOT.glob("docs/reference/*-api.md"))
 _PROMPTS = (">>> ", "... ")
 
 
 def pages():
-    """Return the text of the README and of each page of the manual, by path."""
+    """Return the text of the README and of each page of the manual, by path, without the generated API pages."""
     paths = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
-    return {str(path.relative_to(ROOT)): path.read_text() for path in paths}
+    return {str(path.relative_to(ROOT)): path.read_text() for path in paths if path not in _API_PAGES}
 
 
 def _known_imports():
     imports = {name: f"import {name}" for name in _LIBRARIES - _COMMON_VARIABLES}
-    for module, name in _REFERENCE_ENTRY.findall("\n".join(pages().values())):
+    for module, name in _REFERENCE_ENTRY.findall("\n".join(path.read_text() for path in _API_PAGES)):
         imports[name] = f"from {module} import {name}"
     for module, names in _NAMES_BY_MODULE.items():
         imports |= {name: f"from {module} import {name}" for name in names}
