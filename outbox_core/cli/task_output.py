@@ -144,7 +144,7 @@ def print_tasks(tasks: Sequence[StoredTask], now: datetime, workers: Sequence[Wo
 
 def _progress(task: StoredTask) -> str:
     if task.held_at:
-        return f"held: it {task.waits_for}, but its run reached {task.held_at}"
+        return f"held because its workflow has changed: it {task.waits_for}, but its run reached {task.held_at}"
     return task.progress or task.waits_for
 
 

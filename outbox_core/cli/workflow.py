@@ -94,7 +94,7 @@ def _remark(task: StoredTask) -> str:
     if task.error_step:
         return f"in the step {task.error_step!r}: {task.error}"
     if task.held_at:
-        return f"{task.waits_for}, but is held at {task.held_at}"
+        return f"{task.waits_for}, but its workflow has changed, so it is held at {task.held_at}"
     return task.error or task.waits_for
 
 

@@ -186,12 +186,12 @@ class Check(Enum):
     WORKFLOW_CHANGED = (
         "workflow-changed",
         Stage.CALL,
-        "The resumed task skips its wait, or with `strict` is held.",
+        "The resumed task skips its wait, or with `strict` its workflow is held.",
         (
             "If a query, a flag or the time decides whether the task reaches the wait, read it in a step, or use "
             "`self.step.now()`. If a release has changed the task, keep the old path with `self.step.patched`, run "
             "`outbox tasks run --accept-changes`, or roll the release back. "
-            "A held task does not fail, and is tried again at least once a minute."
+            "A held workflow does not fail, and is tried again at least once a minute."
         ),
     )
     CALL_OUTSIDE_STEP = (

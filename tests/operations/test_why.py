@@ -109,9 +109,9 @@ def test_the_holder_of_the_ordering_key_is_the_reason(flows, outbox):
     job = define(flows, fail, ordering_key=lambda order: order)
     first, second = job.delay(17), job.delay(17)
     outbox.tenant("default").effects.unblock()
-    assert reason(outbox, second).startswith(f"its ordering key '17' is held by task {first.id}, which is waiting")
+    assert reason(outbox, second).startswith(f"its ordering key '17' is blocked by task {first.id}, which is waiting")
     flows.work()
-    assert f"held by the failed task {first.id}; retry or cancel" in reason(outbox, second)
+    assert f"blocked by the failed task {first.id}; retry or cancel" in reason(outbox, second)
     failed = outbox.task(first.id)
     assert (failed.status.startswith("failed "), failed.reasons) == (True, ())
     assert "in fail" in failed.traceback

@@ -246,5 +246,5 @@ def _last_use(limit: AppliedLimit) -> str:
     limiter = limit.limiter
     text = f"{f'sharing the limit {limit.quota.name},' if limit.quota.is_shared else 'limited to'} {limiter.limits}"
     if limiter.held_until > limiter.now:
-        return f"{text}; that is held until {moment(limiter.held_until)} by {limit.held_by}"
+        return f"{text}; the limit is held until {moment(limiter.held_until)} by {limit.held_by}"
     return f"{text}; the last start was at {moment(limiter.granted_at)}"

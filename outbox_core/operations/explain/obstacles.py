@@ -83,8 +83,8 @@ def _ordering(context: ExplainContext, effect: StoredEffect) -> str:
     holder = context.store.effects.stored([holder.effect_id]).get(holder.effect_id, holder)
     task_id = split_key(holder.effect_id)[-1]
     if holder.state == State.FAILED:
-        return Fault(f"{key} is held by the failed task {task_id}; retry or cancel that task")
-    return f"{key} is held by task {task_id}, which is {task_state(holder, context.now)} and must finish first"
+        return Fault(f"{key} is blocked by the failed task {task_id}; retry or cancel that task")
+    return f"{key} is blocked by task {task_id}, which is {task_state(holder, context.now)} and must finish first"
 
 
 def _missing_worker(context: ExplainContext, effect: StoredEffect) -> str:
