@@ -1,13 +1,14 @@
 """Apps for the tests of checks, and the assertion that a check fails in both of their modes."""
 
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from celery import Celery
 
-from outbox_core import OutboxWarning, StrictModeError, install
+from outbox_core import OutboxWarning, StrictModeError
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.harness.apps import installed
 from tests.tasks.deployment import published
 
 
@@ -18,9 +19,7 @@ class Shop:
         self.app = Celery("shop", broker="memory://", backend="outbox", set_as_current=False)
         self.is_strict = strict
         settings = Settings(mongo_url="mongodb://127.0.0.1:1", hints=False)
-        self.outbox = stack.enter_context(
-            closing(install(self.app, settings, durable="shop.*", strict=strict, allow=allow))
-        )
+        self.outbox = stack.enter_context(installed(self.app, settings, durable="shop.*", strict=strict, allow=allow))
         self.kit = stack.enter_context(OutboxTest(app=self.app, tenant="default"))
         self.runs = []
         published(self.app)

@@ -1,7 +1,7 @@
 """A Celery app with the outbox, run in the test's own process."""
 
 import json
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
 from types import SimpleNamespace
 
@@ -10,9 +10,10 @@ from celery import Celery
 from celery.backends.cache import DummyClient
 from click.testing import CliRunner
 
-from outbox_core import DurableTask, install
+from outbox_core import DurableTask
 from outbox_core.cli import outbox as commands
 from outbox_core.testing import OutboxTest
+from tests.harness.apps import installed
 from tests.tasks.deployment import deployment, published
 from tests.tasks.flows import Flows
 
@@ -28,7 +29,7 @@ def app(app_settings):
     app = Celery("test", broker="memory://", backend="cache+memory://", task_cls=DurableTask, set_as_current=False)
     register = partial(app.task, shared=False)
     app.task = lambda **options: lambda function: register(**options)(_named(function))
-    with closing(install(app, app_settings)):
+    with installed(app, app_settings):
         published(app)  # The in-memory broker and result backend are shared by the whole process.
         DummyClient().cache.clear()
         yield app
