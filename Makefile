@@ -54,7 +54,9 @@ postgres: $(READY)
 servers: $(INSTALLED)
 	@$(BIN)/python -m outbox_core.dev
 
-test: lint stage-quick
+# The linters run beside the tests. A failure of either does not stop the other.
+test: $(READY) servers postgres
+	@$(MAKE) --no-print-directory --jobs=2 --keep-going --assume-old=servers --assume-old=postgres lint stage-quick
 
 # The release check. A stage that fails does not stop the others, and `make stage-NAME test-guarantees` repeats it.
 STAGES := quick stores simulation processes alone
@@ -75,11 +77,15 @@ stage-simulation: TEST_PROCESSES = 2
 stage-processes: TEST_PROCESSES = 4
 stage-alone stage-soak: override TEST_PROCESSES = 0
 
+# The next free process takes the next file. In the short stage, it saves more time to collect each file only once.
+DISTRIBUTION = --dist loadfile --no-loadscope-reorder
+stage-quick: DISTRIBUTION = -p tests.split
+
 # Seeds are fixed, and each file runs in order in one process. The report has the commit and each test's duration.
 stage-%: $(READY) servers postgres
 	@rm -f $(REPORTS)/$*.*
 	PYTHONHASHSEED=0 $(BIN)/pytest --stage=$* --junitxml=$(REPORTS)/$*.xml -n $(TEST_PROCESSES) \
-		--dist loadfile --no-loadscope-reorder --randomly-seed=0 --randomly-dont-reorganize \
+		$(DISTRIBUTION) --randomly-seed=0 --randomly-dont-reorganize \
 		-o junit_suite_name=$$(git describe --always --dirty)
 
 # Random inputs, exhaustive and timing tests, one at a time, for MINUTES. Each round has a new seed.

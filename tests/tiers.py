@@ -43,14 +43,20 @@ def needs_server(item):
     return "app_settings" in item.fixturenames and not in_memory
 
 
+def _is_variant(item):
+    """Return whether this is a later case of a parametrized test."""
+    return any(item.callspec.indices.values())
+
+
 def stage_of(item):
     markers = {marker.name for marker in item.iter_markers()}
     folder = item.path.parent.name
-    if "soak" in markers or ("soak_variants" in markers and any(item.callspec.indices.values())):
+    if "soak" in markers or ("soak_variants" in markers and _is_variant(item)):
         return "soak"
     if "alone" in markers:
         return "alone"
-    if "long" not in markers and ("quick" in markers or not needs_server(item)):
+    is_long = "long" in markers or ("long_variants" in markers and _is_variant(item))
+    if not is_long and ("quick" in markers or not needs_server(item)):
         return "quick"
     if folder in _SIMULATION_FOLDERS:
         return "simulation"

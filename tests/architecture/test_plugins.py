@@ -1,4 +1,4 @@
-"""The test suite's own checks: stages, leaked threads and processes, and guarantees without a passing test."""
+"""The test suite's own checks: stages, split runs, leaks, and guarantees without a passing test."""
 
 import os
 import subprocess
@@ -69,6 +69,22 @@ def test_soak(): ...
 def test_interrupted(): raise KeyboardInterrupt
 """
 
+VARIANTS = """
+import pytest
+
+@pytest.mark.long_variants
+@pytest.mark.parametrize("case", [1, 2, 3])
+def test_cases(case): ...
+"""
+
+IMPORTED_ONCE = """
+import os
+
+os.mkdir(f"{__file__}.imported")
+
+def test_one(): ...
+"""
+
 
 def run_stage(folder, tests, stage, *options):
     (folder / "test_it.py").write_text(tests)
@@ -100,3 +116,31 @@ def test_only_a_test_that_passed_in_a_stage_shows_a_guarantee(tmp_path):
 
 def test_a_stage_that_was_interrupted_or_has_not_run_has_not_passed(tmp_path):
     assert len(problems([run_stage(tmp_path, PROMISING, "alone"), tmp_path / "stores.xml"], [])) == 2
+
+
+def passed_in(report):
+    cases = ET.parse(report).iter("testcase")  # noqa: S314 - our own
+    return sorted(f"{case.get('classname')}.{case.get('name')}" for case in cases if len(case) == 0)
+
+
+def test_only_the_first_case_of_a_test_with_long_variants_is_quick(tmp_path):
+    assert passed_in(run_stage(tmp_path, VARIANTS, "quick")) == ["test_it.test_cases[1]"]
+    assert passed_in(run_stage(tmp_path, VARIANTS, "stores")) == ["test_it.test_cases[2]", "test_it.test_cases[3]"]
+
+
+@pytest.mark.parametrize("processes", [0, 3])
+def test_a_split_run_imports_and_runs_each_file_once(tmp_path, processes):
+    names = [f"test_{letter}" for letter in "abcdefgh"]
+    for name in names:
+        (tmp_path / f"{name}.py").write_text(IMPORTED_ONCE)
+    report = run_stage(tmp_path, "", "quick", "-ptests.split", f"-n{processes}")
+    assert passed_in(report) == [f"{name}.test_one" for name in names]
+    assert problems([report], []) == []
+
+
+@pytest.mark.parametrize("tests", ["def test_fails(): assert False", "import missing", "def test_exit(): os._exit(0)"])
+def test_a_split_run_fails_if_one_process_does(tmp_path, tests):
+    for letter in "abcdefgh":
+        (tmp_path / f"test_{letter}.py").write_text(IMPORTED_ONCE)
+    report = run_stage(tmp_path, f"import os\n{tests}", "quick", "-ptests.split", "-n2")
+    assert problems([report], []) == ["the stage quick has not passed; run `make stage-quick`"]
