@@ -65,6 +65,7 @@ def test_jains_index_distinguishes_equal_shares_from_a_monopoly() -> None:
     assert jain([1.0] * 99 + [0.09]) == pytest.approx(0.991, abs=0.001)
 
 
+@pytest.mark.long
 @given(RATES, st.floats(min_value=0.01, max_value=100))
 def test_jains_index_is_bounded_and_independent_of_scale(shares: list[float], unit: float) -> None:
     found = jain(shares)

@@ -372,6 +372,7 @@ def many(boards: Boards, harness: Harness, count: int) -> None:
         transaction.commit()
 
 
+@pytest.mark.long
 @pytest.mark.promise("E18", "E22")
 def test_a_rename_of_a_column_with_many_cards_queues_nothing_but_its_projections(
     harness: Harness, boards: Boards
@@ -555,6 +556,7 @@ def test_a_commit_whose_response_was_lost_is_found_out_and_not_repeated(harness:
         assert answer.cards == 2
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("when", When)
 def test_a_brief_store_outage_only_delays_a_change(harness: Harness, name: str, when: When) -> None:

@@ -93,6 +93,7 @@ _CHANGES = st.builds(
 )
 
 
+@pytest.mark.long
 @given(st.lists(_CHANGES, max_size=4), _CHANGES)
 def test_repeating_a_change_at_once_changes_nothing(before: list[CardChange], change: CardChange) -> None:
     card: Card | None = None

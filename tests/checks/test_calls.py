@@ -16,6 +16,7 @@ def in_transaction(shop, body):
     shop.outbox.run_in_transaction("default", lambda _: body())
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("name", "options", "says"),
     [
@@ -75,6 +76,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("method", CHANGES)
 def test_change_outside_transaction_fires(shop, method):
     shop.outbox.subscribe("acme", "old", shop.task(), types=["order.placed"])
@@ -98,6 +100,7 @@ def test_change_outside_transaction_passes_if_that_is_stated(shop):
     assert len(shop.outbox.subscriptions("acme")) == 2
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("options", [{"concurrency": 1}, {"ordering_key": str}])
 @pytest.mark.parametrize(
     "canvas",
@@ -180,6 +183,7 @@ def test_result_omits_children_passes_without_a_trail(shop, monkeypatch):
     assert result.state == "SUCCESS"
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     "canvas", [chain, lambda first, last: chord([first], last), lambda first, last: first.set(link=last)]
 )

@@ -13,6 +13,7 @@ PROVIDER = Limit("checked-provider", concurrency=2)
 CUSTOMER = Limit("checked-customer", concurrency=1, per_tenant=True)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("options", "says"),
     [
@@ -77,6 +78,7 @@ def test_limits_in_a_dict_are_refused(shop):
         shop.task(limit={"provider": PROVIDER})
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     "options",
     [
@@ -105,6 +107,7 @@ def test_constant_unique_key_fires(shop, key):
         shop.task(unique_key=key)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("key", "runs"), [("all-users", [1]), ("self", [1]), (lambda user_id: user_id, [1, 2])])
 def test_constant_unique_key_passes_for_another_constant_or_a_function(shop, key, runs):
     def work(self, user_id):  # noqa: ARG001 - a parameter that no key can name
@@ -136,6 +139,7 @@ def test_debounce_without_key_passes_with_a_key_or_without_arguments(shop):
     assert set(shop.runs) == {"rebuilt", 1, 2, 3}
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     "on", ["order.placed", ["order.placed"], Match(types=["order.*"]), Match(types=[" order"]), Match(sources=["App"])]
 )

@@ -16,6 +16,7 @@ def shop(request, make_shop):
     return shop
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("options", "says"),
     [
@@ -97,6 +98,7 @@ def test_batch_with_debounce_fires_for_a_task_and_for_a_call(shop):
         task.apply_async((1,), debounce=30, unique_key="a")
 
 
+@pytest.mark.long_variants
 def test_batch_with_debounce_passes_for_a_batch_that_waits(shop):
     task = shop.task(batch=Batch(wait=30))
     for number in range(16):

@@ -35,6 +35,7 @@ def assert_reported_once(warned):
     assert str(warning.message).endswith("[subscribers-overlap:mail]")
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("strict", [False, True])
 def test_subscribers_overlap_fires_if_the_only_task_is_renamed(site, warned, strict):
     def configure(release):
@@ -64,6 +65,7 @@ def test_subscribers_overlap_fires_beside_a_worker_of_0_5_0(site, warned, new):
     assert_reported_once(warned)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"prepare": route_mail}], ids=len)
 def test_subscribers_overlap_passes_if_each_event_runs_once(site, warned, options):
     site.start(OLD)

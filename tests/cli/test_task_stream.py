@@ -98,6 +98,7 @@ def test_json_has_one_line_for_each_item_of_a_long_stream(shop):
     assert shop.run("call", "--json").stdout == printed
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("options", [(), ("--json",), ("--follow",)])
 @pytest.mark.parametrize(
     ("name", "args", "sending"),
@@ -115,6 +116,7 @@ def test_secrets_are_masked_as_in_a_result(shop, options, name, args, sending):
     assert "-secret" not in printed
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("words", "code"),
     [

@@ -69,6 +69,7 @@ COLUMNS = st.builds(
 )
 
 
+@pytest.mark.long
 @given(st.lists(COLUMNS, min_size=1, max_size=7), st.integers(1, 120))
 def test_no_word_is_lost_and_only_a_single_word_overflows(columns, width):
     lines = [click.unstyle(line) for line in fitted(columns, width)]

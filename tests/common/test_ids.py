@@ -48,11 +48,13 @@ def test_an_outside_id_that_does_not_fit_becomes_its_digest(outside: str) -> Non
     assert is_id(fitted)
 
 
+@pytest.mark.long
 @given(st.lists(IDS, min_size=1, max_size=4))
 def test_a_key_comes_apart_into_the_ids_it_was_made_of(ids: list[str]) -> None:
     assert split_key(join_key(*ids)) == tuple(ids)
 
 
+@pytest.mark.long
 @pytest.mark.promise("E12")
 @given(IDS, IDS, IDS, IDS, IDS, IDS)
 def test_two_launches_have_one_key_only_if_all_three_ids_are_the_same(
@@ -61,6 +63,7 @@ def test_two_launches_have_one_key_only_if_all_three_ids_are_the_same(
     assert (launch_key(a, b, c) == launch_key(d, e, f)) is ((a, b, c) == (d, e, f))
 
 
+@pytest.mark.long
 @given(IDS, IDS, IDS, st.text())
 def test_no_launch_has_the_key_of_a_dead_event_or_the_id_of_a_tombstone(
     tenant: str, event_id: str, sub_id: str, document_id: str

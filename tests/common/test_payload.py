@@ -56,6 +56,7 @@ JSON: st.SearchStrategy[Any] = st.recursive(
 ).filter(lambda value: "Infinity" not in json.dumps(value))
 
 
+@pytest.mark.long
 @pytest.mark.promise("E09")
 @given(JSON)
 def test_json_is_accepted_and_measured_as_it_is_written(value: Any) -> None:

@@ -46,6 +46,7 @@ def test_concurrent_callers_share_one_download_which_then_works_offline(channel,
     assert (printed.out, printed.err.count("Downloading probe 1.0")) == ("", 1)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("channel")
 def test_an_interrupted_download_is_replaced():
     folder = cached_package("probe", "1.0")

@@ -182,6 +182,7 @@ def test_a_json_array_of_deliveries_reads_like_lines():
 TEXT = st.text('[]{},"\\a', max_size=5)
 
 
+@pytest.mark.long
 @given(st.lists(st.recursive(TEXT | st.none(), lambda x: st.lists(x) | st.dictionaries(TEXT, x), max_leaves=4)))
 def test_an_array_is_split_into_its_items(items):
     raw = json.dumps(items).encode()

@@ -111,6 +111,7 @@ def test_repeated_calls_are_shown_audited_and_erased(kit, add_task):
     assert "secret" not in str(list(effects.find({})))
 
 
+@pytest.mark.long
 def test_tasks_again_counts_repeats_as_one_and_lets_live_work_pass(kit, add_task, seen):
     add_task(rate_limit="1/m", ordering_key=by_subject)
     publish(kit, 1, 2, 3)
@@ -134,6 +135,7 @@ def test_tasks_again_says_what_retention_leaves_out(add_task, command):
     assert json.loads(command(f"{suggested} --dry-run --json").stdout)["again"]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("is_direct", [False, True])
 @pytest.mark.parametrize("is_retrying", [False, True])
 def test_an_old_event_replaces_no_newer_debounced_call(app, kit, add_task, seen, is_direct, is_retrying):

@@ -177,6 +177,7 @@ def test_an_append_during_the_drain_is_left_for_the_next(three):
     assert three.ran == ["a", "b", "b", "c"]
 
 
+@pytest.mark.long_variants
 @pytest.mark.promise("E14")
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("call", CALLS)
@@ -190,6 +191,7 @@ def test_a_crash_at_any_shared_command_loses_nothing(three, call, when):
     three.require_finished()
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("call", CALLS)
 def test_an_outage_at_any_shared_command_repeats_nothing_and_uses_no_attempt(three, call, when):

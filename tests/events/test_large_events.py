@@ -52,6 +52,7 @@ def subscribers(serializer):
     return app, seen
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("serializer", "limit"),
     [

@@ -69,6 +69,7 @@ def test_a_launch_that_was_stored_before_its_queue_was_known_moves_there(app, ki
     assert seen == ["ran"]
 
 
+@pytest.mark.long
 def test_tasks_in_two_queues_keep_the_order_of_a_shared_key_and_other_keys_do_not_wait(kit, subscribed, seen):
     subscribed("placed", ordering_key=by_subject)
     subscribed("paid", ordering_key=by_subject)
@@ -157,6 +158,7 @@ def test_the_waiting_tasks_of_a_stored_subscription_end_with_it(app, kit, cli, s
     assert seen == ["sent"]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_a_failure_shows_under_its_subscription_and_its_event(app, kit, cli, subscribed, is_replaced):
     @app.task(name="refuse")

@@ -80,6 +80,7 @@ def test_a_call_leaves_its_ids_after_its_retention_and_nothing_after_a_week(shop
         assert "missing" not in shop.outbox.explain("default", event=1).verdict
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("age", ["61m", "8d"])
 @pytest.mark.parametrize("kind", OPTIONS)
 def test_neither_a_backfill_nor_a_lost_cursor_repeats_an_event(shop, kind, age):

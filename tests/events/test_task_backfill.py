@@ -85,6 +85,7 @@ def test_a_stopped_backfill_continues(kit, add_task):
     assert kit.backfill("index").given == 1
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("options", "order"),
     [
@@ -175,6 +176,7 @@ def test_a_pause_holds_the_backfill(kit, add_task, seen):
     assert seen == [1, 2]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("sub_id", "options", "message"),
     [

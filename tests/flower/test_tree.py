@@ -50,6 +50,7 @@ def tree(client, url=PAGE):
     return ["  " * int(depth) + text_of(cells) for depth, cells in rows]
 
 
+@pytest.mark.long
 def test_each_step_is_shown_once_with_its_result_and_children(client, documents):
     documents.start(documents.translating(2))
     assert tree(client) == [
@@ -75,6 +76,7 @@ def test_a_failure_is_shown_in_its_step_and_can_be_listed_by_it(client, document
     assert client.get(f"/outbox/tasks?step={'a' * 300}").status_code == 400
 
 
+@pytest.mark.long
 def test_a_caught_failure_is_text_without_secrets(client, documents):
     page = f"{MARKUP} redis://user:hunter2@host"
 
@@ -91,6 +93,7 @@ def test_a_caught_failure_is_text_without_secrets(client, documents):
         assert [text for text in (MARKUP, "hunter2") if text in loaded(client, url)] == []
 
 
+@pytest.mark.long
 def test_actions_on_the_task_and_its_children_are_shown_once_in_order(client, documents):
     def code(step):
         step.wait_for("review")
@@ -113,6 +116,7 @@ def test_actions_on_the_task_and_its_children_are_shown_once_in_order(client, do
     ]
 
 
+@pytest.mark.long
 def test_a_large_group_shows_its_first_failures_and_the_asked_member(client, documents, monkeypatch):
     monkeypatch.setattr("outbox_core.flower.workflow_pages.ROWS", 8)
     documents.broken = set(range(4, 11))
@@ -127,6 +131,7 @@ def test_a_large_group_shows_its_first_failures_and_the_asked_member(client, doc
     assert len(re.findall(r"page=\d+", loaded(client, *links(loaded(client, PAGE), "7 failed")))) == 7
 
 
+@pytest.mark.long
 def test_a_member_that_is_a_chain_is_folded_as_a_whole(client, documents):
     translate = documents.translate
     documents.broken.add("b3")
@@ -212,6 +217,7 @@ def test_bad_input_to_the_members_page_gets_an_error_page(client):
     assert client.get("/outbox/members?id=a").status_code == 404
 
 
+@pytest.mark.long
 def test_only_a_held_task_offers_to_accept_its_changes(client, flower, documents):  # noqa: F811
     documents.start(documents.reviewing)
     assert links(loaded(client, PAGE), "Accept changes") == []

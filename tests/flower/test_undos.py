@@ -40,6 +40,7 @@ def text(documents):
     return " ".join(" ".join(workflow_lines(documents.outbox.workflow("one"), "")).split())
 
 
+@pytest.mark.long
 def test_undos_are_listed_in_their_order_until_the_task_succeeds(client, documents):
     documents.start(booking(documents))
     assert tree(client)[-2:] == [
@@ -60,6 +61,7 @@ def test_a_waiting_undo_says_what_it_waits_for(documents):
     assert "outbox.undo" not in text(documents)
 
 
+@pytest.mark.long
 def test_a_failed_undo_can_be_retried_from_the_tree(client, documents):
     documents.broken.add("car")
     documents.start(booking(documents))
@@ -93,6 +95,7 @@ def test_a_failed_task_offers_a_retry_unless_it_was_undone(client, documents, on
         assert ("These undos will run" in loaded(client, url)) is not on_failure
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("url", [CANCEL, "/outbox/action?do=terminate-tasks&name=docs.process"])
 def test_the_confirmation_lists_the_undos_of_called_tasks_first(client, documents, app, url):
     @app.task(name="docs.print", base=DurableTask, bind=True, shared=False)

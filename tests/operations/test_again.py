@@ -25,6 +25,7 @@ def runs(app, kit):
     return seen
 
 
+@pytest.mark.long
 def test_an_interrupted_command_continues_in_order_and_another_reason_runs_each_once_more(kit, runs):
     query = kit.outbox.find_tasks(subscription="bill")
     reports = []
@@ -52,6 +53,7 @@ def test_the_copies_of_direct_calls_keep_the_order_of_their_key(app, kit):
     assert seen == numbers * 2
 
 
+@pytest.mark.long
 def test_the_command_counts_asks_and_audits(kit, runs, cli):
     command = ("tasks", "again", "--search=number=17")
     assert "1 task would be called again" in cli(*command, "--dry-run")
@@ -70,6 +72,7 @@ def test_the_command_counts_asks_and_audits(kit, runs, cli):
     assert kit.outbox.audit(copy.tenant_id).proven
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
 @pytest.mark.parametrize("size", [1, 600_000])
 def test_a_copy_has_its_arguments_but_no_canvas_or_expiry(app, kit, serializer, size, monkeypatch):

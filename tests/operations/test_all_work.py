@@ -58,6 +58,7 @@ def test_pages_have_each_kind_once(mixed):
     assert len({one.effect_id for one in query}) == 8
 
 
+@pytest.mark.long
 def test_commands_leave_bots_alone_unless_asked(mixed, cli):
     said = cli("tasks", "retry", "--all", "--why=test", "-y")
     assert ("4 tasks retried" in said, "--kind all" in said) == (True, True)

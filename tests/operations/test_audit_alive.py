@@ -206,6 +206,7 @@ def test_a_small_page_size_gives_the_same_report(
         assert told(audited(harness, first_seq, first_seq + 9)) == []
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 def test_a_range_is_audited_by_itself(harness: Harness) -> None:
     lived_before(harness)
@@ -229,6 +230,7 @@ def test_a_cursor_far_ahead_is_found_at_once(harness: Harness) -> None:
     assert {one.last_seq for one in report.findings} == {10**12}
 
 
+@pytest.mark.long
 def test_a_report_holds_the_first_findings_and_counts_the_rest(
     twin: TwinHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -254,6 +256,7 @@ def test_an_invalid_range_is_refused(harness: Harness, first_seq: int, last_seq:
         audited(harness, first_seq, last_seq)
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 def test_another_tenants_history_is_not_looked_at(harness: Harness) -> None:
     lived_before(harness)

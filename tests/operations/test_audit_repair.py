@@ -178,6 +178,7 @@ def test_nothing_is_made_for_a_card_that_is_gone(harness: Harness) -> None:
     assert {row.subject for row in harness.acme.audit.rows(code=REPAIRED)} == {"acme|e3|waits"}
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03", "E15")
 def test_dead_events_are_recreated_as_dead_letters(harness: Harness) -> None:
     lived_before(harness)

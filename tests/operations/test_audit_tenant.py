@@ -334,6 +334,7 @@ def test_altered_subscription_versions_are_reported_once_and_leave_their_events_
     assert report.numbers["unproven"] > 0
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 def test_a_cursor_that_was_moved_ahead_is_repaired_by_setting_it_back(lived_through: Harness) -> None:
     """As the finding recommends; what was drained beyond the gap meanwhile stays."""
@@ -353,6 +354,7 @@ def test_a_cursor_that_was_moved_ahead_is_repaired_by_setting_it_back(lived_thro
     }
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("lost", [1, 3, EVENTS - 1, EVENTS])
 def test_a_journal_that_lost_an_entry_is_repaired_by_draining_again(lived_through: Harness, lost: int) -> None:

@@ -103,6 +103,7 @@ def test_the_command_counts_asks_and_signals(service, cli):
     assert signalled(service) == each("yes")
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("words", "code", "says"),
     [

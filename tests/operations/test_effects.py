@@ -31,6 +31,7 @@ def rows_with_ties(now, state, count):
         yield {"_id": f"{tenant}|e{number}|s", "tenant_id": tenant, "state": state.value, **times, **names}
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("state", State)
 def test_pages_across_tenants_have_every_effect_once_and_in_order(harness, outbox, state, monkeypatch):
     rows = list(rows_with_ties(harness.now(), state, 60))

@@ -87,6 +87,7 @@ def test_an_operator_changes_holds_and_releases_one_tenant_or_all(app, api, kit)
     assert [api.times(one) for one in ("big", "held", "other")] == [[10, 10], [10, 300, 360], [10, 70]]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("words", "code", "says"),
     [

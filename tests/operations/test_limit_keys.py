@@ -63,6 +63,7 @@ def test_an_override_of_one_key_reaches_its_parked_calls_and_no_others(plans, ki
     assert [(one.name, one.waiting) for one in plans.outbox.limits(key="free")] == [("plan", 2)]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("change", ["set", "release", "reset"])
 def test_a_repeated_command_wakes_the_calls_that_a_killed_one_did_not(plans, kit, monkeypatch, change):
     outbox = plans.outbox
@@ -124,6 +125,7 @@ def test_an_override_by_digest_takes_the_key_from_a_call(plans, kit):
     assert [one.key for one in plans.outbox.limit("plan").keys] == ["gold"]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("key", ODD_KEYS, ids=range(len(ODD_KEYS)))
 def test_any_key_can_be_changed_and_is_printed_as_text(plans, kit, cli, key):
     sent = None if key == "" else key

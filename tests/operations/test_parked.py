@@ -151,6 +151,7 @@ def test_an_erased_task_has_no_key_left(crawler):
     assert not crawler.row(parked).keys() & {"limits", "limit_keys", "line"}
 
 
+@pytest.mark.long
 def test_an_erased_tenant_leaves_nothing_in_limiters_and_the_other_calls_run(mongo_crawler, cli):
     crawler = mongo_crawler
     outbox = crawler.outbox
@@ -172,6 +173,7 @@ def test_an_erased_tenant_leaves_nothing_in_limiters_and_the_other_calls_run(mon
     assert crawler.row(survivor)["outcome"] == "delivered"
 
 
+@pytest.mark.long
 def test_a_restored_parked_call_is_held_for_review_and_then_obeys_its_key(mongo_crawler):
     crawler = mongo_crawler
     crawler.define()
@@ -186,6 +188,7 @@ def test_a_restored_parked_call_is_held_for_review_and_then_obeys_its_key(mongo_
     assert crawler.fetched == ["a", "a"]
 
 
+@pytest.mark.long
 def test_the_audit_finds_no_fault_in_parked_calls(mongo_crawler, cli):
     mongo_crawler.define()
     mongo_crawler.park(count=2)

@@ -23,6 +23,7 @@ def outbox(timed, monkeypatch):
     return timed.app.outbox
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("state", ["pending", "failed"])
 @pytest.mark.parametrize("action", ["cancel", "terminate", "run", "move"])
 def test_a_change_reports_them_as_failures(outbox, action, state):

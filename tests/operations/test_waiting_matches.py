@@ -88,6 +88,7 @@ def test_it_is_listed_once_with_the_id_of_its_call(mail):
     assert ids(mail.outbox, kind="all") == ids(mail.outbox, state="succeeded") == expected
 
 
+@pytest.mark.long_variants
 def test_it_is_shown_and_searched_by_its_events_data(mail, cli):
     ann, *_ = mail.match()
     said = cli("tasks", "show", ann) + cli("tasks", "list") + cli("tasks")
@@ -120,6 +121,7 @@ def test_it_is_counted_and_bots_are_not(mail, cli, monkeypatch):
     assert [exact for _waiting, _failed, exact in counts()] == [False, False]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("action", ["cancel", "terminate", "revoke"])
 def test_it_is_stopped_by_its_id_and_its_key_continues(mail, action):
     ann, bob, _ = mail.match(ordering_key=lambda event: event["type"])
@@ -160,6 +162,7 @@ def test_a_cancellation_reaches_the_calls_that_were_made_after_its_count(mail):
     assert len(ids(outbox, state="cancelled")) == counted.settled == 3
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("name", "stored"), [("other", "other"), ("celery", "")])
 def test_its_call_stays_in_the_queue_to_which_it_was_moved(mail, name, stored):
     mail.match()

@@ -133,6 +133,7 @@ def overdue(crawler, **worker):
     return dict(Doctor(crawler.outbox, "worker", lambda _: []).results())["overdue calls"]
 
 
+@pytest.mark.long
 def test_doctor_reports_a_key_that_is_overdue_behind_one_that_must_wait(mongo_crawler):
     crawler = mongo_crawler
     crawler.define()

@@ -101,6 +101,7 @@ def test_the_override_of_a_tenant_is_named_and_the_advice_is_for_that_tenant(cra
     assert advice(reason) == ["limits", "set", "job", "--tenant", "acme"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "key", ["a.example", None, "--all", "it's $(b); <b>", "two  spaces", "`rm`", "\x1b[2J\n", "k" * 200 + "1"], ids=repr
 )
@@ -119,6 +120,7 @@ def test_the_printed_advice_frees_only_its_key(mongo_crawler, cli, key):
     assert (crawler.row(parked)["state"], crawler.row(other)["state"]) == ("done", "pending")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("key", "options"),
     [

@@ -124,6 +124,7 @@ def test_a_chord_whose_members_have_ended_waits_for_a_built_in_task(shop):
     assert tree(shop, result.id)[3:] == ["  outbox.chord_end paused !", "total not stored"]
 
 
+@pytest.mark.long
 def test_nested_canvases_keep_their_shape_and_their_ids(shop):
     value, total = shop.value, shop.total
     inner = chord([value.s(3), shop.plain.s(4)], total.s())
@@ -216,6 +217,7 @@ def test_a_link_that_is_a_chord_is_below_its_task(shop):
     assert tree(shop, result.id) == ["value succeeded", "  chord succeeded", *members, "  total succeeded"]
 
 
+@pytest.mark.long
 def test_the_text_has_one_line_for_each_turn_that_has_succeeded(shop):
     def loop(task):
         for turn in range(1, 6):

@@ -140,6 +140,7 @@ def test_an_append_in_a_transaction_runs_nothing_before_its_commit() -> None:
     assert ran == ["1"]
 
 
+@pytest.mark.long
 def test_many_threads_lose_no_event_and_run_none_twice() -> None:
     ran: list[str] = []
     outbox = local(lambda run: ran.append(run.event.event_id))

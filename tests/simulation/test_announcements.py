@@ -15,6 +15,7 @@ from tests.tiers import seeds
 SEEDS = seeds(quick=1, long=3, soak=0)
 
 
+@pytest.mark.long_variants
 @pytest.mark.promise("E51", "T13")
 @pytest.mark.parametrize(("chances", "bound_s"), [(Chances(), 0.05), (Chances(lost_announcement=1), 1.3)])
 def test_a_signal_wakes_its_task_at_once_or_with_the_next_poll(chances, bound_s):
@@ -28,6 +29,7 @@ def test_a_signal_wakes_its_task_at_once_or_with_the_next_poll(chances, bound_s)
         assert max(delays) < bound_s
 
 
+@pytest.mark.long
 @pytest.mark.promise("E51")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_burst_that_exceeds_one_workers_processes_is_passed_to_the_others(seed):
@@ -41,6 +43,7 @@ def test_a_burst_that_exceeds_one_workers_processes_is_passed_to_the_others(seed
         simulation.require_rest()
 
 
+@pytest.mark.long
 @pytest.mark.promise("T21")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_occurrence_has_one_call_although_commands_fail_and_a_worker_leaves(seed):

@@ -27,6 +27,7 @@ def faults_of(seed):
     return dealt[turn::SEEDS_OF_A_ROUND]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(quick=1, long=4 * SEEDS_OF_A_ROUND - 1, soak=100))
 def test_bystanders_run_once_and_on_time(seed):
     faults = faults_of(seed)

@@ -53,6 +53,7 @@ def run_until(simulation, condition, seconds=30):
     pytest.fail(f"not reached: {Counter((row['bot_id'], row['state']) for row in simulation.rows())}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(quick=1, long=4, soak=20))
 def test_everything_runnable_starts_within_a_bounded_number_of_other_starts(seed):
     with simulated(seed) as simulation:
@@ -87,6 +88,7 @@ def test_everything_runnable_starts_within_a_bounded_number_of_other_starts(seed
         assert not simulation.errors.lines
 
 
+@pytest.mark.long
 def test_limited_work_does_not_starve_plain_tasks():
     with simulated() as simulation:
         for task in [define(simulation, "rate"), define(simulation, "plain")] * 60:
@@ -96,6 +98,7 @@ def test_limited_work_does_not_starve_plain_tasks():
         assert min(counts["rate"], counts["plain"]) >= counts.total() // 5 > 5
 
 
+@pytest.mark.long
 def test_calls_that_were_set_aside_expire_are_revoked_and_run_once_they_can():
     with simulated() as simulation:
         paused = define(simulation, "paused", 0)
@@ -135,6 +138,7 @@ def writes_of_the_main_process(kind, tenants):
         return sum(command[2] == "write" for command in simulation.server.commands)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["chain", "chord", "keyed", "each", "rate", "batch"])
 def test_sixteen_tenants_cost_about_as_many_writes_as_two(kind):
     assert writes_of_the_main_process(kind, 16) < writes_of_the_main_process(kind, 2) + 14
@@ -150,6 +154,7 @@ def test_a_delayed_call_that_fills_a_batch_starts_it():
         assert [row["state"] for row in simulation.rows()] == ["done", "done"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(quick=1, long=3, soak=10))
 def test_a_burst_of_slow_tasks_after_quick_ones_uses_every_process(seed):
     with simulated(seed) as simulation:
@@ -165,6 +170,7 @@ def test_a_burst_of_slow_tasks_after_quick_ones_uses_every_process(seed):
             simulation.scheduler.run_for(6)
 
 
+@pytest.mark.long
 def test_a_worker_with_the_default_retention_does_not_review_tasks_every_minute():
     with (
         simulated() as simulation,
@@ -186,6 +192,7 @@ def test_a_worker_with_only_plain_tasks_starts_no_thread_for_other_features():
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("backlog", "other", "queue"),
     [("plain", "narrow", "celery"), ("plain", "keyed", "mail"), ("narrow", "plain", "celery")],
@@ -203,6 +210,7 @@ def test_the_queues_of_a_tenant_take_turns_for_its_slots(backlog, other, queue):
         assert sum(row["claims"] for row in simulation.rows() if row["bot_id"] == "gone") < 10
 
 
+@pytest.mark.long
 def test_calls_that_were_set_aside_get_their_priority_back():
     with simulated() as simulation:
         store_unknown(simulation, 40, '{"args": [], "kwargs": {}}')
@@ -226,6 +234,7 @@ def test_a_worker_that_lacks_a_task_delays_a_call_once_if_another_has_the_task()
         assert [row["claims"] for row in simulation.rows()] == [1]
 
 
+@pytest.mark.long
 def test_a_slow_endpoint_does_not_delay_the_deliveries_to_a_healthy_one():
     with simulated() as simulation:
         scheduler = simulation.scheduler

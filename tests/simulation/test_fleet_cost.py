@@ -37,6 +37,7 @@ def send_steadily(simulation, task, count, per_second):
         simulation.scheduler.run_for(1 / per_second)
 
 
+@pytest.mark.long
 def test_idle_workers_keep_two_streams_open_and_most_of_them_rarely_poll():
     with idle_workers(6) as simulation:
         polls = []
@@ -46,6 +47,7 @@ def test_idle_workers_keep_two_streams_open_and_most_of_them_rarely_poll():
         assert len(polls) == 2
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("seed", seeds(quick=1, long=4, soak=0))
 @pytest.mark.parametrize(("fault", "bound_s"), [("", 0.5), ("is_down", 2), ("is_frozen", 2)])
 def test_a_burst_uses_the_workers_on_standby(seed, fault, bound_s):
@@ -57,6 +59,7 @@ def test_a_burst_uses_the_workers_on_standby(seed, fault, bound_s):
         assert running(simulation) == [2, 2, 2, 2]
 
 
+@pytest.mark.long
 def test_delayed_calls_use_the_workers_on_standby():
     with idle_workers() as simulation:
         send_slow(simulation, 8, countdown=3)
@@ -64,6 +67,7 @@ def test_delayed_calls_use_the_workers_on_standby():
         assert running(simulation) == [2, 2, 2, 2]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("countdown", [0.5, 3])
 def test_a_retry_does_not_always_return_to_the_idle_listener(countdown):
     with idle_workers(2) as simulation:
@@ -78,12 +82,14 @@ def test_a_retry_does_not_always_return_to_the_idle_listener(countdown):
         assert simulation.rows()[0]["claims"] > 1
 
 
+@pytest.mark.long
 def test_the_listener_keeps_calls_until_its_processes_are_busy_and_spreads_the_rest():
     with idle_workers(concurrency=6) as simulation:
         send_steadily(simulation, define(simulation, "plain", 8), 12, per_second=10)
         assert running(simulation) == [6, 2, 2, 2]
 
 
+@pytest.mark.long
 def test_a_killed_worker_soon_gets_no_more_work():
     with idle_workers() as simulation:
         simulation.workers[2].kill()
@@ -93,6 +99,7 @@ def test_a_killed_worker_soon_gets_no_more_work():
         assert delays[-3] < 0.1
 
 
+@pytest.mark.long
 def test_a_full_listener_is_replaced_while_the_broker_is_down():
     with idle_workers() as simulation:
         simulation.broker.is_down = True
@@ -102,6 +109,7 @@ def test_a_full_listener_is_replaced_while_the_broker_is_down():
         assert [delay < 0.05 for delay in delays_s(simulation)] == [True] * 7
 
 
+@pytest.mark.long
 def test_slow_tasks_are_spread_without_a_broker():
     with idle_workers(concurrency=40) as simulation:
         simulation.broker.is_down = True
@@ -112,6 +120,7 @@ def test_slow_tasks_are_spread_without_a_broker():
         assert min(running(simulation)) >= 3
 
 
+@pytest.mark.long
 def test_a_large_burst_reaches_every_worker():
     with idle_workers(12, concurrency=1) as simulation:
         send_slow(simulation, 12)
@@ -139,6 +148,7 @@ def test_a_worker_on_standby_listens_as_soon_as_the_first_two_have_stopped(kind)
         assert simulation.application.runs
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_a_limit_that_is_set_during_a_standby_applies_within_two_seconds(is_frozen):
     with idle_workers() as simulation:

@@ -27,6 +27,7 @@ def test_no_mixture_of_limits_and_faults_breaks_a_rule_or_leaves_a_document(seed
     require_kept(limit_plans.mixture, seed, swept=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [2, 3])
 def test_a_short_mixture_with_kills_or_an_operator_breaks_no_rule(seed):
     require_kept(partial(limit_plans.mixture, calls=12), seed)

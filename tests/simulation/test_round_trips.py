@@ -92,6 +92,7 @@ def test_a_tenants_own_subscription_needs_no_further_command(site):
     assert in_sequence(began_at, site.starts[1]) <= 4
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("code", ["router", "key", "receiver", "override"])
 def test_a_drain_runs_no_code_of_the_application(site, code):
     simulation = site.simulation

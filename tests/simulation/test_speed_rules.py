@@ -244,6 +244,7 @@ def switched_off(*names):
         yield
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(quick=1, long=7, soak=40))
 def test_no_guarantee_depends_on_a_speed_rule(seed):
     """Odd seeds keep the stream, so that its announcements are handled without the other rules.
@@ -255,6 +256,7 @@ def test_no_guarantee_depends_on_a_speed_rule(seed):
         interleave(seed + 2)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.long) for name in RULES]
 )

@@ -150,6 +150,7 @@ CASES = [
 ]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("measure", "least", "most"), CASES)
 def test_calls_start_within_the_stated_range(measure, least, most):
     times = measure()

@@ -37,6 +37,7 @@ def runs(simulation):
     return Counter(run.name for run in simulation.application.runs)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["add", pytest.param("limited", marks=pytest.mark.long)])
 def test_only_their_own_task_is_slowed_and_none_runs_again(name):
     with simulated(limits=LIMITS) as simulation:

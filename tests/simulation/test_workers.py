@@ -115,6 +115,7 @@ def strike(kind, number, fault):
     return bool(struck)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_worker_is_killed_at_some_writes(kind):
     struck = [strike(kind, number, "killed after") for number in (0, 3)]
@@ -156,6 +157,7 @@ def delays_s(simulation):
             yield (row["claimed_at"] - due.pop(row["_id"])).total_seconds()
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("chances", "bound_s"), [(Chances(), 0.05), (Chances(lost_announcement=1), 1.3)])
 def test_a_lost_announcement_delays_a_task_by_one_poll(chances, bound_s):
     with simulated(chances=chances) as simulation:
@@ -179,6 +181,7 @@ def start_long_tasks(simulation, count, seconds=4 * LEASE_S):
     assert len(simulation.application.runs) == count
 
 
+@pytest.mark.long
 def test_long_tasks_keep_their_claims_while_only_reads_succeed():
     with simulated() as simulation:
         simulation.start_workers(3)
@@ -188,6 +191,7 @@ def test_long_tasks_keep_their_claims_while_only_reads_succeed():
         assert len(simulation.application.runs) == 4
 
 
+@pytest.mark.long
 def test_an_outcome_is_stored_after_an_outage():
     with simulated() as simulation:
         simulation.start_workers(2)
@@ -198,6 +202,7 @@ def test_an_outcome_is_stored_after_an_outage():
         simulation.require_rest()
 
 
+@pytest.mark.long
 def test_a_run_is_ended_when_its_worker_learns_that_it_has_lost_the_claim():
     with simulated() as simulation:
         workers = simulation.start_workers(2)
@@ -207,6 +212,7 @@ def test_a_run_is_ended_when_its_worker_learns_that_it_has_lost_the_claim():
         assert [run.ended for run in simulation.application.runs] == [False, True]
 
 
+@pytest.mark.long
 def test_a_warm_shutdown_stores_its_outcomes_and_releases_the_rest():
     with simulated() as simulation:
         simulation.client(partial(send, simulation, *[simulation.application.add.s(1, 2)] * 60))
@@ -252,6 +258,7 @@ def test_a_drain_leaves_the_process_of_a_crashed_task_free():
         assert rooms == [0]
 
 
+@pytest.mark.long
 def test_a_worker_stops_claiming_while_its_outcomes_are_stored_too_slowly():
     limits = Limits(claim_batch=10, slice_time=timedelta(seconds=1))
     with simulated(limits=limits) as simulation:

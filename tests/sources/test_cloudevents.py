@@ -418,6 +418,7 @@ class TestFuzz:
             self.takes(headers, raw)
         assert all(isinstance(line.said, NewEvent | InvalidInputError) for line in read_file(io.BytesIO(raw), LIMITS))
 
+    @pytest.mark.long
     @settings(max_examples=300)
     @given(
         headers=st.dictionaries(

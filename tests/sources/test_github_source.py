@@ -284,6 +284,7 @@ class TestComments:
 
 
 class TestBounds:
+    @pytest.mark.long
     @pytest.mark.promise("E09", "O06")
     @pytest.mark.parametrize("character", ["x", "\x01", "🜁", '"'])
     def test_the_data_stays_small_whatever_the_payload_holds(self, character: str) -> None:
@@ -367,6 +368,7 @@ INSTANTS = st.datetimes().map(datetime.isoformat) | st.integers() | st.floats()
 
 @pytest.mark.promise("O06")
 class TestFuzz:
+    @pytest.mark.long
     @settings(max_examples=150)
     @given(st.dictionaries(st.text(), st.text(), max_size=3), st.binary(max_size=200), st.none() | st.text(min_size=1))
     def test_any_request_is_read_or_refused(self, more: dict[str, str], raw: bytes, secret: str | None) -> None:
@@ -465,6 +467,7 @@ class TestLines:
         with pytest.raises(ConfigurationError, match="secret is empty"):
             check_lines(self.stream(self.signed("{}")), secret="")
 
+    @pytest.mark.long_variants
     @pytest.mark.promise("O06")
     @pytest.mark.parametrize("form", ["payload", "body"])
     def test_a_line_of_20_mb_is_refused_and_its_neighbours_are_read(self, form: str) -> None:

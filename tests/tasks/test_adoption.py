@@ -134,6 +134,7 @@ def test_a_copy_of_the_app_may_use_its_control_before_the_outbox_is_attached(pla
     assert isinstance(earlier, DurableControl)
 
 
+@pytest.mark.long
 def test_install_beside_a_running_worker_raises(plain_app):
     started, finish = threading.Event(), threading.Event()
     worker = WorkController.__new__(WorkController)
@@ -298,6 +299,7 @@ def test_a_result_says_whether_its_id_was_stored_already(app, echo, mongo_server
     assert [result.duplicate for result in results] == [False, False, True, True, False, None]
 
 
+@pytest.mark.long
 def test_an_applications_own_tasks_folder_is_not_hidden(tmp_path):
     (tmp_path / "tasks").mkdir()
     (tmp_path / "tasks" / "beat.py").write_text("OWN = True")

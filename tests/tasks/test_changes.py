@@ -64,6 +64,7 @@ def test_eager_tasks_with_a_memory_broker_need_no_mongodb(monkeypatch):
     assert app.control.purge() == 1
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("options", "wanted"),
     [

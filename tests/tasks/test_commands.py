@@ -74,6 +74,7 @@ def test_a_misspelt_name_gets_a_suggestion(flows, cli, words):
         assert "did you mean shop.send_receipt?" in cli("tasks", *words, "--name", name)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     "words",
     [

@@ -179,6 +179,7 @@ def test_the_time_in_a_sql_table_counts():
     assert relayed.deadline == Deadline(60_000, elapsed_ms=45_000)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("deadline", [0, -1, "soon", "", True, float("nan"), timedelta(0), -HOUR, [1]])
 def test_an_invalid_deadline_stores_nothing(app, timed, echo, deadline):  # noqa: ARG001 - it redirects the app
     bad = echo.s().set(deadline=deadline)
@@ -222,6 +223,7 @@ def test_canvases_merged_calls_and_batches_refuse_a_deadline(app, timed, echo): 
     assert not list(effects(app).find({}))
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     "build",
     [

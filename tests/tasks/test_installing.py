@@ -55,6 +55,7 @@ print(bool(Celery(broker="memory://").send_task("other").id))
 """
 
 
+@pytest.mark.long
 def test_overrides_and_patches_of_send_task_see_durable_calls():
     output = subprocess.run([sys.executable, "-c", PATCHING], capture_output=True, text=True, check=True).stdout
     assert output.splitlines() == [str(["app after", "app before", "class after", "class before", "subclass"]), "True"]

@@ -53,6 +53,7 @@ def cancelled_logs(task, log, *, signal=""):
     return logs
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"rate_limit": "1/m"}, {"ordering_key": lambda: "order"}])
 def test_a_step_is_cancelled_before_it_begins_and_so_that_it_finishes(app, log, release, options):
     @app.task(name="shop.order", bind=True, **options)
@@ -70,6 +71,7 @@ def test_a_step_is_cancelled_before_it_begins_and_so_that_it_finishes(app, log, 
     }
 
 
+@pytest.mark.long
 def test_waits_and_calls_are_cancelled_too(app, log, release):
     @app.task(name="shop.price")
     def price():
@@ -109,6 +111,7 @@ def nested(app, release, innermost):
     return define("outer", lambda step, name: step.call(name, middle.s()))
 
 
+@pytest.mark.long
 def test_at_a_step_of_a_called_task_the_outermost_call_is_cancelled(app, log, release):
     logs = cancelled_logs(nested(app, release, lambda step, name: step.run(name, int, 1)), log)
     assert logs[f"'inner' {BEFORE}"] == ["undo inner=None", "undo middle=None", "undo outer=None"]
@@ -117,6 +120,7 @@ def test_at_a_step_of_a_called_task_the_outermost_call_is_cancelled(app, log, re
     assert len(logs) == 6
 
 
+@pytest.mark.long
 def test_the_undos_of_nested_calls_need_no_time_after_a_test_has_revoked_them(app, log, release):
     outer = nested(app, release, lambda step, name: step.wait_for(name))
     with OutboxTest(app=app) as test:
@@ -195,6 +199,7 @@ def test_a_missing_undo_is_found(app, log):
     assert caught.value.__notes__ == [f"The fault in this test: in task shop.order, step 'rent' {DURING}"]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("options", [{}, {"autoretry_for": (Exception,)}])
 def test_an_undo_that_cannot_take_none_is_found_although_nothing_is_left(app, log, options):
     @app.task(name="shop.release", **options)

@@ -53,6 +53,7 @@ def both(*labels):
     return [f"{label!r} {what}" for label in labels for what in (FAILS, LOST)]
 
 
+@pytest.mark.long_variants
 def test_each_step_gets_both_faults_and_no_time_passes(app, done):
     @app.task(name="shop.order", **RETRIED)
     def order(self):
@@ -62,6 +63,7 @@ def test_each_step_gets_both_faults_and_no_time_passes(app, done):
     assert play(order, done, ["charge", "book"]) == both("charge", "book")
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("options", "is_failed"),
     [
@@ -82,6 +84,7 @@ def test_a_step_fails_only_with_an_error_that_is_retried(app, done, options, is_
     assert play(order, done, ["charge"]) == (both("charge") if is_failed else [f"'charge' {LOST}"])
 
 
+@pytest.mark.long_variants
 def test_the_scenario_keeps_its_own_retries_and_their_delays(app, done):
     def charge():
         done.append("try")
@@ -100,6 +103,7 @@ def test_the_scenario_keeps_its_own_retries_and_their_delays(app, done):
     assert play(order, done, ["try"] * 3, run=run) == both("charge")
 
 
+@pytest.mark.long_variants
 def test_a_fault_leaves_the_rate_limit_as_it_was(app, done):
     @app.task(name="shop.order", rate_limit="1/m", **RETRIED)
     def order(self):
@@ -113,6 +117,7 @@ def test_a_fault_leaves_the_rate_limit_as_it_was(app, done):
     assert play(order, done, ["charge"], run=run) == both("charge")
 
 
+@pytest.mark.long
 def test_repeated_names_called_tasks_and_replacements_get_faults(app, done):
     @app.task(name="shop.pack", **RETRIED)
     def pack(self):
@@ -134,6 +139,7 @@ def test_repeated_names_called_tasks_and_replacements_get_faults(app, done):
     assert {f"in task shop.pack, step 'box' {FAILS}", f"in task shop.ship, step 'label' {LOST}"} < set(faults)
 
 
+@pytest.mark.long
 def test_parallel_async_steps_beside_a_wait_pass(app, done):
     async def work(name):
         await asyncio.sleep(0.001)
@@ -152,6 +158,7 @@ def test_parallel_async_steps_beside_a_wait_pass(app, done):
     assert sorted(play(order, done, "abcde", run=lambda test: test.run_for("1h"))) == sorted(both(*"abcde"))
 
 
+@pytest.mark.long_variants
 def test_steps_in_threads_pass(app, done):
     @app.task(name="shop.order", **RETRIED)
     def order(self):

@@ -42,6 +42,7 @@ def test_each_key_starts_at_its_own_rate(starts):
     assert starts(by_key(rate_limit="1/m"), [[key] for key in "aaabb"]) == expected
 
 
+@pytest.mark.long
 def test_each_tenant_starts_at_its_own_rate(starts):
     calls = [[f"t{number:02}"] for number in range(15)] * 2
     expected = sorted((call[0], second) for call in calls[:15] for second in (0, 60))
@@ -63,11 +64,13 @@ def test_a_call_starts_once_all_its_limits_allow(starts):
     assert starts(limits, [[key] for key in "aabb"]) == [("a", 0), ("a", 60), ("b", 10), ("b", 70)]
 
 
+@pytest.mark.long
 def test_a_backlog_of_one_key_hides_no_other(starts):
     started = starts(by_key(rate_limit="1/m"), [["a"]] * 35 + [["b"]])
     assert started == [*(("a", 60 * number) for number in range(35)), ("b", 0)]
 
 
+@pytest.mark.long
 def test_a_concurrency_for_each_key_takes_no_time(starts):
     assert {second for _key, second in starts(by_key(concurrency=1), [[key] for key in "ab" * 25])} == {0}
 
@@ -88,6 +91,7 @@ def test_a_reported_cost_moves_the_next_start(app, kit):
     assert started == [0, 20, 520]
 
 
+@pytest.mark.long
 def test_the_parked_calls_of_a_paused_tenant_hide_no_other(app, kit):
     job = app.task(name="job", limit=by_key(rate_limit="1/m"))(lambda _key: None)
     for tenant, count in {"acme": 15, "beta": 2}.items():

@@ -38,6 +38,7 @@ def shop(app, flows):
     return call_all
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("words", "running"),
     [
@@ -83,6 +84,7 @@ def test_a_pattern_does_not_hold_the_outboxs_own_tasks(flows, app):
     assert flows.result(body) == [1, 2]
 
 
+@pytest.mark.long
 def test_a_pause_holds_the_chunks_of_its_task_for_as_long_as_it_lasts(timed, kit):
     kit.outbox.pause_tasks("val*", by="ann", why="test")
     timed.value.chunks([(1,), (2,), (3,)], 2).apply_async()
@@ -109,6 +111,7 @@ def test_a_pause_ends_after_its_duration_which_a_later_pause_replaces(timed, kit
     assert (timed.ran("value"), kit.outbox.paused()) == ([1], [])
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("words", "said"),
     [

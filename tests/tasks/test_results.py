@@ -193,6 +193,7 @@ def test_groups_and_chords_of_both_kinds(shop):
     assert shop.app.GroupResult.restore(members.id) is None
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("value", "says"), [(object, "not JSON serializable"), (lambda: "x" * 2 * MAX_CALL_BYTES, "return an id")]
 )

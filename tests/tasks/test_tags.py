@@ -88,6 +88,7 @@ INVALID = [
 ]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("tags", INVALID, ids=range(len(INVALID)))
 @pytest.mark.usefixtures("kit")
 def test_invalid_tags_fires_and_they_are_not_indexed_or_are_refused_under_0_7(app, tags):

@@ -116,6 +116,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("receiver", ["http", "https"], indirect=True)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_second_address_is_used_if_the_proxy_opens_no_tunnel_to_the_first(receiver, gateway, fault):
@@ -123,6 +124,7 @@ def test_the_second_address_is_used_if_the_proxy_opens_no_tunnel_to_the_first(re
     assert (post(receiver, gateway), receiver.requests) == (204, [b"event"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("receiver", ["https"], indirect=True)
 @pytest.mark.parametrize("fault", ["silent", "closed"])
 def test_the_second_address_is_used_if_the_handshake_in_a_tunnel_fails(receiver, gateway, fault):
@@ -142,6 +144,7 @@ def test_a_slow_address_is_used_if_no_other_works(receiver, gateway, first, seco
     assert (post(receiver, gateway), receiver.requests) == (204, [b"event"])
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("receiver", ["http", "https"], indirect=True)
 def test_the_response_has_the_whole_time(receiver, gateway):
     gateway.faults = {SECOND: FAULTS["502"]}

@@ -24,6 +24,7 @@ def publish(kit, numbers, **fields):
     kit.drain_and_run_all()
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("bot", ["webhook", "in-order"])
 @pytest.mark.parametrize("status", [429, 503])
 def test_retry_after_holds_the_endpoint_in_every_tenant_without_using_attempts(kit, endpoints, bot, status):
@@ -51,6 +52,7 @@ def test_without_retry_after_a_delivery_is_retried_and_only_429_holds_the_others
     assert sorted(endpoints.accepted("broken")) == [0, 1, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("status", [429, 503])
 @pytest.mark.parametrize("header", ["0", "1", "3", PAST])
 def test_a_delivery_that_is_refused_again_and_again_backs_off(kit, endpoints, status, header):
@@ -87,6 +89,7 @@ def test_a_short_retry_after_that_follows_a_long_one_is_obeyed(kit, endpoints):
     assert [request.status for request in endpoints.requests_to("broken")] == [429, 429, 204]
 
 
+@pytest.mark.long
 def test_waiting_for_holds_does_not_add_to_a_deliverys_backoff(kit, endpoints):
     subscribe(kit, endpoints)
     endpoints.answers["broken"] = (429, {"Retry-After": "1"})

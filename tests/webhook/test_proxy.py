@@ -84,6 +84,7 @@ def test_a_refusal_by_the_proxy_is_retried_and_never_bypassed(deliver, endpoints
     assert "mistyped" not in effect.error
 
 
+@pytest.mark.long
 @both_checks
 @pytest.mark.parametrize(("host", "is_valid"), [("hooks.test", True), ("other.test", False)])
 def test_tls_verifies_the_endpoints_name_through_the_proxy(deliver, request, monkeypatch, check, host, is_valid):

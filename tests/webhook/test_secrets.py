@@ -136,6 +136,7 @@ def test_an_error_reporter_cannot_reach_the_functions_exception(kind, raised):
 MALFORMED = [KEYS[0], OLD.encode(), f"{OLD}\n", OLD[:20], [OLD, KEYS[1]], [OLD, None], 17, {"secret": OLD}]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("result", "says"),
     [

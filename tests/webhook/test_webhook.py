@@ -308,6 +308,7 @@ def test_a_subscription_with_other_vars_than_url_and_secret_is_refused_where_it_
     )
 
 
+@pytest.mark.long_variants
 @pytest.mark.promise("O07")
 def test_no_secret_and_no_token_of_an_address_is_in_an_effect_a_run_or_a_log(
     harness: Harness, receiver: Receiver, caplog: pytest.LogCaptureFixture
@@ -554,6 +555,7 @@ def certified(tmp_path: Path) -> tuple[Path, Path]:
     return certificate, key
 
 
+@pytest.mark.long
 def test_tls_verifies_the_name_though_the_connection_goes_to_an_ip_address(
     monkeypatch: pytest.MonkeyPatch,
     certified: tuple[Path, Path],

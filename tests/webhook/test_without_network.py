@@ -60,6 +60,7 @@ class TestSignature:
         with pytest.raises(WebhookVerificationError):
             Webhook("whsec_" + base64.b64encode(b"x" * 32).decode()).verify(body, headers)
 
+    @pytest.mark.long
     @given(first=st.from_regex(r"\A[A-Za-z0-9._-]{1,9}\Z"), second=st.from_regex(r"\A[A-Za-z0-9._-]{1,9}\Z"))
     def test_no_two_effects_share_a_webhook_id_and_none_holds_a_full_stop(self, first: str, second: str) -> None:
         one, other = (webhook_id(f"t|{name}|s") for name in (first, second))

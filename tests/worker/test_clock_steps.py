@@ -66,6 +66,7 @@ def clock(request, app):
 # Schedules
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("timing", [{"every": "10m"}, {"cron": "*/10 * * * *"}], ids=str)
 def test_a_frequent_schedule_runs_in_each_pass_through_an_hour(app, kit, note, runs, timing):
     app.outbox.schedule_task("note", note.s(), **timing)
@@ -86,6 +87,7 @@ def test_an_entry_of_beat_schedule_continues(app, note, runs):
     assert len(runs) == 12
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("cron", "step"), [("* * * * *", 3 * MINUTE), ("0 * * * *", 30 * MINUTE), ("0,10,20 1 * * *", 2 * HOUR)]
 )
@@ -316,6 +318,7 @@ def subscriber(request, app, clock, work, monkeypatch):
     return SimpleNamespace(got=got, publish=publish, deliver=deliver)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("is_drained_first", [True, False])
 def test_a_subscription_gets_the_events_between_the_step_and_the_correction_once(app, subscriber, is_drained_first):
     subscriber.publish("between")

@@ -162,6 +162,7 @@ def test_only_finished_extends_the_window_to_a_run_and_its_retry(site, until, me
     assert "merged_calls" not in site.row(first)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("end", ["done", "dead", "replayed", "revoked", "cancelled"])
 def test_a_task_that_has_ended_frees_its_key(site, end):
     sync = site.task(unique_until="finished", during=lambda _task, _key, divisor: 1 / divisor)

@@ -127,6 +127,7 @@ def test_an_invalid_list_of_limits_is_refused(asks, options, says):
     assert asks.stored() == []
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("args", "says"),
     [
@@ -415,6 +416,7 @@ def staged(task, *args):
     task.app.task(name="sender", transactional=True)(lambda: task.delay(*args).id).delay()
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("send", [at_once, in_a_batch, by_name, staged])
 @pytest.mark.parametrize("is_parked", [False, True])
 def test_a_newer_debounced_call_gives_its_key_and_cost_to_the_task(asks, kit, send, is_parked):

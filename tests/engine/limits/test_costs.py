@@ -45,6 +45,7 @@ def tokens(app, kit):
     return Tokens(app, kit)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("costs", "minute"), [([], 10), ([0], 0), ([3], 3), ([30], 30), ([30, 4], 4), ([4, 4], 4)])
 def test_the_last_reported_cost_replaces_the_estimate_of_one_key(tokens, costs, minute):
     tokens.task(lambda self, _user: [self.report_cost(tokens.limit, cost) for cost in costs]).delay("a")
@@ -134,6 +135,7 @@ def test_eager_and_direct_calls_book_nothing(app, tokens):
     assert tokens.next_start("a") == 10
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("cost", [-1, float("nan"), float("inf"), True, "3", None])
 def test_an_invalid_reported_cost_is_refused(tokens, kit, cost):
     task = tokens.task(lambda self, _user: self.report_cost(tokens.limit, cost))

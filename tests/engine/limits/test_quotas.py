@@ -52,6 +52,7 @@ def call(task, count, **options):
     return [task.apply_async(**options) for _ in range(count)]
 
 
+@pytest.mark.long
 def test_tasks_in_several_queues_share_a_rate_and_take_turns(api, kit):
     limit = Limit("api", rate_limit="1/m")
     for name in "abc":
@@ -95,6 +96,7 @@ def test_a_task_and_a_bot_share_a_limit_and_its_hold(app):
     assert api.times() == [300]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("until", "seconds", "warning"),
     [

@@ -37,6 +37,7 @@ def chunks(app, mongo_harness):
     return mongo_harness.database["chunks"].distinct("_id")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
 def test_a_call_of_16_mib_runs_and_its_document_stays_small(flows, serializer):
     flows.app.conf.accept_content = ["json", "pickle"]
@@ -253,6 +254,7 @@ def test_the_repair_tick_removes_only_the_chunks_that_nothing_needs(app, mongo_h
     assert app.outbox.store.maintenance.check_chunks(10) == 0
 
 
+@pytest.mark.long
 def test_a_missing_chunk_is_waited_for_and_then_reported(timed, kit):
     result = timed.value.delay(BIG)
     kit.outbox.twin.database["chunks"].delete_one({"_id": timed.row(result)["chunks"][0]})

@@ -26,6 +26,7 @@ def _own_registry():
         yield
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("options", "delays"),
     [

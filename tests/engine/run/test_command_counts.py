@@ -85,6 +85,7 @@ def test_two_thousand_effects_in_full_batches_cost_a_small_fraction_of_a_command
     assert counting_harness.acme.effects.counts() == {"done:delivered": 2_001}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1, 32])
 def test_the_commands_that_a_worker_sends_for_a_group_of_tenants(counting_harness, count):
     tenants = [f"t{number}" for number in range(count)]

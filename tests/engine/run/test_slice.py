@@ -547,6 +547,7 @@ def test_an_error_whose_text_no_store_can_hold_costs_its_neighbours_nothing(harn
     assert harness.row(ids[1])["last_error"]
 
 
+@pytest.mark.long
 @pytest.mark.promise("E40")
 @pytest.mark.scenario(12, 27)
 def test_a_full_batch_of_effects_that_always_fail_does_not_hide_a_fresh_one(harness: Harness) -> None:

@@ -222,6 +222,7 @@ def test_a_caller_that_changes_after_it_was_read_is_left_to_the_chord(flows, com
         assert flows.row(result)["outcome"] == "revoked"
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("how", ["retry", "steps", "replace", "large"])
 def test_the_chord_resumes_the_caller_of_any_other_task(flows, commits, how):
     value = "x" * (300_000 if how == "large" else 1)

@@ -94,6 +94,7 @@ def test_an_effect_that_is_claimed_done_or_failed_is_left_exactly_as_it_is(harne
     assert harness.raw("trigger_effects") == before
 
 
+@pytest.mark.long
 @pytest.mark.promise("E47")
 def test_more_effects_than_one_command_takes_are_all_written(harness: Harness) -> None:
     effects = [new_effect(number) for number in range(2_500)]

@@ -36,6 +36,7 @@ def failed_call(flows, function=lambda self, signature: self.step.call("pay", si
     return result.id
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("retried", ["caller", "child", "both", "caller of a cancelled child"])
 def test_retrying_a_caller_or_its_child_runs_each_task_once(flows, retried):
     caller = failed_call(flows)
@@ -104,6 +105,7 @@ def test_each_finished_step_renews_the_retries_and_the_request_keeps_counting(fl
     assert (seen, flows.unfinished()) == ([0, 1, 2, 3, 4], {"failed": 1})
 
 
+@pytest.mark.long
 def test_only_an_operator_repeats_a_function_whose_result_was_refused(flows):
     def charge(self):
         self.step.run("charge", lambda: flows.do("charge") and object())

@@ -30,6 +30,7 @@ def catch_up(one):
     return report
 
 
+@pytest.mark.long
 def test_only_a_restore_supersedes_a_deletion(pg):
     pg.delete("purged", "microseconds", "restored", "live")
     pg.insert("purged", tenant="other")
@@ -50,6 +51,7 @@ def ignore_an_error(_outbox, transaction):
         transaction.session.execute("SELECT 1 / 0")
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("fault", "error_class"),
     [

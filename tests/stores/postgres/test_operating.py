@@ -39,6 +39,7 @@ def test_concurrent_migrations_apply_each_step_once(pg):
         assert sorted(pool.map(lambda one: one.ensure_schema(), outboxes)) == [[], [], [], list(MIGRATIONS)]
 
 
+@pytest.mark.long
 def test_the_printed_script_can_be_repeated_and_registers_its_steps(pg, cli):
     pg.sql("DROP SCHEMA outbox CASCADE")
     owner = {"OUTBOX_POSTGRES_URL": pg.server.url}

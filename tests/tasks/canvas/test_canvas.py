@@ -181,6 +181,7 @@ def test_a_follow_on_with_the_id_of_a_dead_letter_fails_its_canvas_once(shop, fo
     assert (sorted(shop.ran("value")), shop.unfinished()) == ([1, 3], {"failed": 1})
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("how", ["cancel", "revoke", "expire", "reject", "fail"])
 def test_a_member_whose_first_step_never_succeeds_ends_every_chord_around_it(shop, how):
     def reject(_task):
@@ -285,6 +286,7 @@ def test_a_chords_documents_expire_after_its_end_and_not_before(app):
         assert not test.outbox.twin.storage.documents("chords")
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("replacement", "expected"),
     [

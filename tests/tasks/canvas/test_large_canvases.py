@@ -43,6 +43,7 @@ def test_a_finished_chain_keeps_bytes_in_proportion_to_its_length(app, mongo_har
     assert sizes[1] <= 12 * sizes[0]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
 @pytest.mark.parametrize("argument", ["small", BIG], ids=["small", "large"])
 def test_a_task_of_a_long_chain_can_be_retried_shown_and_repeated(flows, serializer, argument):
@@ -83,6 +84,7 @@ def test_a_finished_chain_of_chords_keeps_bytes_in_proportion_to_its_length(app,
     assert sizes[1] <= 6 * sizes[0]
 
 
+@pytest.mark.long
 def test_a_member_of_a_chain_of_chords_can_be_retried_shown_and_repeated(flows):
     outbox = flows.app.outbox
     flows.broken.add(7)
@@ -123,6 +125,7 @@ def after_transaction(flows, members):
     return (first.si() | members | flows.total.s()).delay()
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("start", [called, as_replacement, as_step, after_transaction])
 def test_a_wide_chord_is_stored_in_batches(flows, monkeypatch, start):
     monkeypatch.setattr(batches, "BATCH", 3)

@@ -82,6 +82,7 @@ def test_an_eager_calls_items_belong_to_the_step_that_makes_it(app, kit):
     assert shown(app, result) == ["A", "B"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("where", [{"from_start": True}, {"from_step": "one"}])
 def test_the_new_tasks_of_a_repeated_call_replace_the_items_of_the_old_ones(app, kit, say, where):
     failures = [ValueError()]

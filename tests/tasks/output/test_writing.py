@@ -69,6 +69,7 @@ def test_a_value_is_copied_when_it_is_written(app, kit):
     assert values(app, result) == [[0], [0, 1]]
 
 
+@pytest.mark.long
 def test_each_fault_leaves_a_workflow_with_the_same_output(app, say):
     @app.task(name="shop.agent", bind=True, autoretry_for=(ConnectionError,))
     def agent(self):
@@ -278,6 +279,7 @@ def test_a_value_that_is_not_json_or_too_large_is_refused(app, kit, value):
     assert values(app, result) == ["x" * 65_534]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("in_child", [False, True])
 def test_a_full_stream_refuses_more_and_keeps_its_items(app, kit, say, in_child):
     @app.task(name="shop.flood", bind=True)

@@ -95,6 +95,7 @@ def test_setting_it_again_keeps_its_times_until_they_change_and_removing_ends_it
     assert kit.run_for("1d") == []
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("timing", [{"cron": "@hourly"}, {"every": "1h"}], ids=str)
 @pytest.mark.parametrize(("catch_up", "ran"), [(False, [10]), (3, [8, 9, 10]), (True, list(range(1, 11)))])
 def test_after_an_outage_the_last_occurrences_run_and_the_others_are_recorded(
@@ -168,6 +169,7 @@ def test_links_follow_each_occurrence(app, kit, report, runs):
     assert [customer for customer, _, _ in runs] == [1, 2, 1, 2]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("options", "said"),
     [

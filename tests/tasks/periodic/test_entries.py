@@ -120,6 +120,7 @@ def test_celerys_starting_deadline_applies_after_an_outage(app):
         assert (kit.drain_and_run_all(), app.outbox.task_schedule("a").missed) == ([], 1)
 
 
+@pytest.mark.long
 def test_a_new_version_applies_at_once_and_an_old_one_only_after_a_rollback(fleet, runs):
     fleet.start("old", {"a": entry("v1")})
     fleet.run(20)

@@ -47,6 +47,7 @@ def is_near_a_clock_change(at, zone):
     return before != after
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("zone", ZONES)
 @pytest.mark.parametrize("fields", CRONTABS, ids=str)
 def test_a_crontab_occurs_when_celery_would_send_it_except_beside_a_clock_change(fields, zone):
@@ -56,6 +57,7 @@ def test_a_crontab_occurs_when_celery_would_send_it_except_beside_a_clock_change
     assert [at for at in different if not is_near_a_clock_change(at, zone)] == []
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("zone", ZONES)
 @pytest.mark.parametrize("hour", [0, 1, 2, 23])
 def test_a_daily_task_occurs_once_on_each_day(hour, zone):

@@ -10,6 +10,7 @@ pytestmark = pytest.mark.promise("E33")
 HOURS = 3_600
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("batch", [None, Batch(wait=0)])
 @pytest.mark.parametrize("place", ["body", "before_start"])
 @pytest.mark.parametrize("refusals", [2, 100])

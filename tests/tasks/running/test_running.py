@@ -111,6 +111,7 @@ def test_a_subscription_enqueues_a_task_on_its_queue(app, kit):
     assert kit.outbox.audit(kit.tenant).proven
 
 
+@pytest.mark.long
 @pytest.mark.promise("O09")
 @pytest.mark.parametrize("tenant", [None, "default"])
 def test_pausing_one_task_leaves_the_others(app, outbox, echo, work, tenant):

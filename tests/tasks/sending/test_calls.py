@@ -56,6 +56,7 @@ def test_a_call_joins_run_in_transaction_even_inside_a_batch(app, echo, rows):
     assert [row["_id"] for row in rows()] == [f"acme|#task|{kept.id}"]
 
 
+@pytest.mark.long
 def test_a_batch_writes_in_chunks_and_keeps_its_calls_after_an_error(app, echo, rows):
     with suppress(ZeroDivisionError), app.outbox.batch():
         for number in range(1_005):
@@ -79,6 +80,7 @@ def test_an_object_id_arrives_as_one_even_with_extended_results(app, work):
     assert (result.get(1), result.args) == (True, [{"ids": [str(given["ids"][0])]}])
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("options", "problem"),
     [

@@ -32,6 +32,7 @@ CANVASES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [pytest.param(kind, marks=() if kind == "chord" else long) for kind in CANVASES])
 def test_a_row_that_is_moved_again_at_every_stage_runs_once(flows, connection, kind):
     build, expected = CANVASES[kind]
@@ -47,6 +48,7 @@ def test_a_row_that_is_moved_again_at_every_stage_runs_once(flows, connection, k
     assert flows.app.outbox.postgres.calls.backlog().rows == 0
 
 
+@pytest.mark.long
 def test_signals_that_are_moved_again_arrive_once_and_in_order(flows, connection):
     with committed(flows, connection):
         result = listener(flows, 3).delay()

@@ -247,6 +247,7 @@ CALLS = {
 }
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("kind", CALLS)
 def test_a_call_returns_the_result_of_any_signature_and_starts_it_once_each_time(flows, kind):
     build, expected = CALLS[kind]
@@ -365,6 +366,7 @@ BAD = {
 }
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("says", BAD)
 def test_bad_input_fails_the_task_with_one_error(timed, kit, says):
     timed._task("bad", lambda self: BAD[says](self, timed)).apply_async(ordering_key="k")
@@ -426,6 +428,7 @@ ERRORS = [
 ]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("error", ERRORS, ids=repr)
 @pytest.mark.parametrize("source", ["run", "task", "chain", "chord"])
 def test_every_run_catches_the_same_exception(timed, kit, error, source):

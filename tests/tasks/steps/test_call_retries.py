@@ -58,6 +58,7 @@ def test_a_call_without_finished_work_starts_anew_with_other_arguments(flows, ca
     assert (state(flows, result.id), sorted(flows.ran("value"))) == ("succeeded", ["new", "older"])
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("canvas", "now"), [(group, "bc"), (group, "a"), (chain, "ac")])
 def test_a_changed_call_that_has_partly_succeeded_is_refused_until_its_tasks_are_retried(flows, canvas, now):
     sellers = list("ab")

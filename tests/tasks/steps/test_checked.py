@@ -41,6 +41,7 @@ def sent(service, kit):
     return len(service.done) + len(kit.events()) + len(service.row.signals)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("send", SENDS.values(), ids=SENDS)
 def test_call_outside_step_fires_before_the_repetition_even_if_the_task_catches_it(service, kit, send):
     def code(step):
@@ -263,6 +264,7 @@ def refunding(service, ship, step, *, reraises=True):
     raise LookupError
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("how", ["run", "call"])
 @pytest.mark.parametrize("retries", [(), (OSError,)])
 def test_handled_step_retried_fires(timed, kit, how, retries):

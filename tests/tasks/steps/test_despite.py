@@ -47,6 +47,7 @@ ROUTES = {
 }
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
 @pytest.mark.parametrize(("strict", "in_step"), [(True, True), ("0.7", False)])
 def test_a_retry_is_refused_until_it_names_each_step(timed, route, strict, in_step):
@@ -166,6 +167,7 @@ def call_order(service, **options):
     return caller.apply_async(task_id="caller")
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("in_step", [True, False])
 @pytest.mark.parametrize("retried", ["caller", "one"])
 def test_a_caller_needs_the_steps_of_its_called_task(timed, retried, in_step):

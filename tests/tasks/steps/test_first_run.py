@@ -32,6 +32,7 @@ def test_an_unknown_value_of_strict_is_refused(app, value):
 # Calls outside steps
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("send", [*SENDS.values(), *WITH_IDS.values()])
 def test_a_step_after_a_call_fails_in_the_first_run(service, send):
     service.start(lambda step: (send(service.flows), service.do(step, "ship")))

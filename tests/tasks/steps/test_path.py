@@ -59,6 +59,7 @@ def catches(service, step):
     service.task.replace(service.flows.value.s("pay"))
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("changed", "place"),
     [
@@ -96,6 +97,7 @@ def test_a_task_that_can_no_longer_have_steps_does_not_run(service, option, monk
     assert (service.state, service.done) == ("suspended", ["ask"])
 
 
+@pytest.mark.long
 @ignoring_warnings
 def test_a_held_task_is_tried_at_growing_intervals_and_keeps_its_history(timed, kit):
     service = Service(timed)

@@ -59,6 +59,7 @@ def test_a_sample_of_programs_keeps_the_rules(judged, part):
     assert judged(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
 @pytest.mark.parametrize("part", seeds(quick=1, long=23, soak=960))
 def test_a_sample_of_programs_with_retry_steps_keeps_the_rules(caplog, part):

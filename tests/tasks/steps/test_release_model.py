@@ -54,6 +54,7 @@ def model(caplog, monkeypatch, strict):
         yield Model(app, monkeypatch, is_0_7=strict == "0.7")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strict", [True, "0.7"])
 @pytest.mark.parametrize("part", seeds(quick=1, long=16, soak=500))
 def test_a_sample_of_deploys_keeps_every_call_on_its_path(model, part):

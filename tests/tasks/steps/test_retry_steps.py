@@ -62,6 +62,7 @@ def test_the_last_error_reaches_the_handler_whose_steps_get_new_retries(flows, g
     assert service.row.error_step == "ship"
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("options", "shipments"),
     [
@@ -322,6 +323,7 @@ def test_a_step_that_has_timed_out_is_not_repeated_after_its_fallback(flows, gat
     assert (service.state, gateway.tries) == ("succeeded", {"primary": 1, "fallback": 1})
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("how", ["retry", "later", "autoretry", "crash"])
 def test_the_task_does_not_go_on_by_itself_after_a_step_has_handled_another_error(timed, kit, gateway, how):
     def code(step):

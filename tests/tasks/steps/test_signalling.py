@@ -111,6 +111,7 @@ def test_a_signal_wins_against_a_timeout_that_the_run_has_not_raised_yet(timed, 
     assert timed.result(result) == "just in time"
 
 
+@pytest.mark.long
 def test_a_committed_signal_wins_against_a_timeout_even_before_its_delivery(timed, kit):
     outbox = timed.app.outbox
     result = collector(timed, 2, timeout=60).delay()

@@ -22,6 +22,7 @@ def test_a_revoked_task_stores_the_step_in_progress_and_starts_no_other(flows):
     assert (row["outcome"], len(row["steps"]), flows.runs) == ("revoked", 1, [])
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize("then", ["chain", "link", "chord", "replace", "replace by a chain", "ordinary"])
 def test_nothing_continues_a_run_that_ends_after_its_revocation(timed, then, transactional):

@@ -21,6 +21,7 @@ def run(flows, body):
     return flows.result(result)
 
 
+@pytest.mark.long_variants
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("way", ["call", "helper", "kept", "kept for long", "collected"])
 def test_nothing_commits(flows, way):
@@ -48,6 +49,7 @@ def test_nothing_commits(flows, way):
         coroutine.close()
 
 
+@pytest.mark.long
 def test_coroutines_that_have_run_or_belong_to_other_code_do_not_count(flows):
     gc.collect()
     garbage = [save()]

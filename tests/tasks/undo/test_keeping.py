@@ -106,6 +106,7 @@ def call_in_a_transaction(trips):
     trips.outbox.run_in_transaction("default", lambda _: trips.task.delay())
 
 
+@pytest.mark.long_variants
 @pytest.mark.promise("T14")
 @pytest.mark.parametrize("call", [call_directly, call_in_a_transaction])
 @pytest.mark.parametrize("way", ["revoke", "cancel", "fail"])
@@ -183,6 +184,7 @@ def let_pass(trips, kit, hours, times):
     return bool(trips.documents("process"))
 
 
+@pytest.mark.long_variants
 @pytest.mark.promise("T25")
 @pytest.mark.parametrize("has_failed", [False, True])
 @pytest.mark.parametrize(("keep_for", "hours"), [("1h", 2), (None, 72)])
@@ -199,6 +201,7 @@ def test_a_call_is_kept_while_its_undo_is_unfinished_or_has_failed(timed, kit, k
     assert not let_pass(trips, kit, hours, times=3)
 
 
+@pytest.mark.long
 @pytest.mark.promise("T25")
 def test_a_late_result_is_kept_for_an_undo_that_has_failed(timed, kit):
     trips = SlowTrips(timed)
@@ -243,6 +246,7 @@ def with_card(trips):
     return [one for name in names for one in database[name].find({}) if CARD in repr(one)]
 
 
+@pytest.mark.long_variants
 @pytest.mark.promise("T25")
 @pytest.mark.parametrize("with_calls", [False, True])
 @pytest.mark.parametrize("has_failed", [False, True])
@@ -278,6 +282,7 @@ def test_a_failed_call_with_undos_must_be_cancelled_before_it_is_erased(flows, w
     assert (trips.undone, trips.erase(with_calls=with_calls).failed) == ([("room", "room-17")], 0)
 
 
+@pytest.mark.long
 @pytest.mark.promise("T25")
 @pytest.mark.parametrize("erase", [lambda trips: trips.erase(with_calls=True), erase_tenant], ids=["task", "tenant"])
 def test_an_erasure_leaves_nothing_of_undos(flows, erase):

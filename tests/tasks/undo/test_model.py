@@ -49,6 +49,7 @@ def judged(chosen):
     return broken
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", seeds(quick=1, long=39, soak=960))
 def test_a_sample_of_programs_keeps_the_rules(caplog, part):
     caplog.set_level(logging.CRITICAL, logger="celery")

@@ -65,6 +65,7 @@ def crash_after_first_write(monkeypatch):
     monkeypatch.setattr(stopping, "_revoke", lambda *args, **how: revoke(*args, **how)[:0])
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("crashes", [False, True])
 @pytest.mark.parametrize("way", ["terminate", "revoke and terminate", "cancel", "revoke"])
 def test_only_a_termination_terminates_the_called_tasks(trips, monkeypatch, way, crashes):
@@ -99,6 +100,7 @@ def test_the_previous_release_can_run_the_stored_calls(trips):
     assert [len(task) for task in tasks] == [3]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("crashes", [False, True])
 @pytest.mark.parametrize("way", ["cancel", "terminate"])
 def test_without_undo_skips_the_undos_of_called_tasks_too(trips, monkeypatch, cli, way, crashes):
@@ -111,6 +113,7 @@ def test_without_undo_skips_the_undos_of_called_tasks_too(trips, monkeypatch, cl
     assert "without undo" in cli("explain", "--tenant", "default", "task", "one")
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("flag", [[], ["--without-undo"]])
 @pytest.mark.parametrize("way", ["cancel", "discard by id", "discard by filter"])
 def test_a_failed_task_is_cancelled_with_or_without_its_undo_and_no_signal(trips, cli, revoked, way, flag):
@@ -131,6 +134,7 @@ def test_without_undo_is_refused_for_other_actions(trips):
         trips.change("retry", without_undo=True)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("way", ["cancel", "terminate"])
 def test_a_stop_sends_the_signal_once_for_each_task(trips, revoked, way):
     start_family(trips)

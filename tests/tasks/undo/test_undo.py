@@ -88,6 +88,7 @@ def waiting(step):
     step.wait_for("go")
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("way", ["revoke", "cancel", "terminate"])
 def test_a_stopped_call_is_undone_last_first_and_past_a_failure(trips, way):
     trips.start(booking(trips, waiting))
@@ -401,6 +402,7 @@ def test_a_repeated_cancellation_of_everything_leaves_the_undos(trips, action):
     assert (trips.done, trips.unfinished()) == (["released"], [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "undone_first"), [(20, 0), (1, 2)])
 def test_the_undos_of_a_cancellation_in_bulk_wait_behind_other_work(timed, kit, count, undone_first):
     trips = Trips(timed)
@@ -455,6 +457,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("mistake", "says"), MISTAKES.values(), ids=MISTAKES)
 def test_a_mistake_fails_the_task_before_its_work(timed, mistake, says):
     trips = Trips(timed)
