@@ -23,6 +23,7 @@ nav:
       - how-to/transactions.md
       - how-to/testing.md
       - how-to/whole-service.md
+      - how-to/agent-service.md
   - Write tasks:
       - how-to/tasks.md
       - how-to/async.md

@@ -15,11 +15,13 @@ WORKFLOWS = list(workflows())
 GRADUAL_MIGRATION = "docs/how-to/migrate.md"
 """This page adds `strict` in its last step."""
 
-IN_DJANGO = {
+WITH_OWN_TESTS = {
     ("docs/how-to/whole-service.md", "process_job"),
     ("examples/translation_service/jobs/tasks.py", "process_job"),
+    ("docs/how-to/agent-service.md", "run_agent"),
+    ("examples/agent_service/agent.py", "run_agent"),
 }
-"""The example's own tests use `with_faults`, and tests/django/test_whole_service.py runs them."""
+"""The examples' own tests use `with_faults`. test_whole_service.py and test_example_agent_service.py run them."""
 
 WITH_MONGODB = {("docs/how-to/transactions.md", "fulfil"), ("docs/how-to/cancel.md", "answer")}
 
@@ -35,7 +37,7 @@ def test_each_program_selects_the_newest_checks():
 
 
 def test_each_workflow_has_a_scenario():
-    assert {(path, function) for path, _position, function in WORKFLOWS} == SCENARIOS.keys() | IN_DJANGO
+    assert {(path, function) for path, _position, function in WORKFLOWS} == SCENARIOS.keys() | WITH_OWN_TESTS
 
 
 def run_scenario(folder, path, position, function, mongo_url="mongodb://127.0.0.1:1/"):
@@ -57,7 +59,7 @@ def cases(*, with_mongodb):
     chosen = [
         (path, position, function)
         for path, position, function in WORKFLOWS
-        if (path, function) not in IN_DJANGO and ((path, function) in WITH_MONGODB) == with_mongodb
+        if (path, function) not in WITH_OWN_TESTS and ((path, function) in WITH_MONGODB) == with_mongodb
     ]
     return pytest.mark.parametrize(("path", "position", "function"), chosen)
 
