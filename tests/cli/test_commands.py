@@ -201,6 +201,7 @@ def test_the_script_and_the_plug_in_of_celery_say_the_same(filled: Outbox, comma
     found = json.loads(done.stdout)
     assert found.pop("now") >= found.pop("next_due")
     assert found == {
+        "exact": True,
         "tenant_id": "t",
         "last_seq": 3,
         "drained_seq": 3,
