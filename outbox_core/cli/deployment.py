@@ -210,7 +210,9 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     going back       what needs the outbox, or that install can be removed
     relay            with PostgreSQL: an unreachable server, a missing table
                      or privilege, or calls that have waited ten seconds
-    queues           an unreachable broker, or queues in use without a worker
+    queues           an unreachable broker, or queues in use without a worker;
+                     a warning for an empty default queue if the app's workers
+                     have another
     services         only if found: services that share a queue or a task's
                      name, periodic entries that two apps run, and URLs that
                      name different databases

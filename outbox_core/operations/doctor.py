@@ -167,6 +167,7 @@ class Doctor:
             others["going back"] = partial(self._going_back, self._code)
         load_bots(self._outbox.settings.bots)
         named_queues: Sequence[str] = ()
+        default_queues: Sequence[str] = ()
         checks_relay = bool(self._outbox.settings.postgres_url)
         for name, check in {**basics, "schema": self._schema, **others, "alarms": self._alarms}.items():
             try:
@@ -185,6 +186,7 @@ class Doctor:
                 break
         else:
             named_queues = self._in_use.queues if mongo else ()
+            default_queues = self._services.default_queues_in_use() if mongo else ()
             yield from self._unsupported_workers()
             yield from self._times_and_waits()
             yield from self._changed_workflows()
@@ -193,7 +195,7 @@ class Doctor:
             yield from self._checks()
         if checks_relay:
             yield "relay", self._relay()
-        yield "queues", self._queues(named_queues)
+        yield "queues", self._queues(named_queues, default_queues)
         if missing := self._missing_settings():
             text = "workers can exit when Redis fails"
             yield "broker settings", CheckResult("warning", text, f"set {', '.join(missing)}")
@@ -234,7 +236,7 @@ class Doctor:
         """Yield a result only if a worker is alive whose release is too old to run beside this one."""
         names = [worker.name for worker in latest_workers(self._outbox) if worker.alive and not worker.relays_staged]
         text = "these workers of 0.4.0 or earlier can skip events and repeat unique calls beside this release:"
-        if finding := finding_of(names, text, "stop them, or replace them with workers of 0.5.0 or later"):
+        if finding := finding_of(names, text, "stop them, or replace them with workers of this release"):
             yield "unsupported workers", finding
 
     def _times_and_waits(self) -> Iterator[tuple[str, CheckResult]]:
@@ -492,7 +494,8 @@ class Doctor:
             return CheckResult("warning", backlog_text(backlog), self._unless_refused(REMEDY))
         return CheckResult("ok", backlog_text(backlog))
 
-    def _queues(self, named: Sequence[str]) -> CheckResult:
+    def _queues(self, named: Sequence[str], default_queues: Sequence[str]) -> CheckResult:
+        """`default_queues` are those of the app's workers, whose settings can differ from this process's."""
         try:
             missing = self._without_workers(named)
         except OutboxError as error:
@@ -502,7 +505,15 @@ class Doctor:
         if missing and self._refusal:  # Reports are out of date, and a new worker does not finish starting.
             text = f"no worker is known to consume {', '.join(missing)}"
             return CheckResult("warning", text, _after_refusal(self._refusal))
+        own = self._outbox.runtime.default_queue
+        workers_use_another = bool(default_queues) and own not in default_queues
+        if workers_use_another and own in missing and own not in named:
+            missing = [queue for queue in missing if queue != own]
+            if not missing:
+                text = f"no worker consumes this shell's default queue, {own}, but no durable call is due in it"
+                fix = f"give every process the task_default_queue of the workers: {', '.join(default_queues)}"
+                return CheckResult("warning", text, fix)
         fix = f"start a worker with --queues={','.join(missing)}"
-        if stranded := [queue for queue in missing if queue in named and queue != self._outbox.runtime.default_queue]:
+        if stranded := [queue for queue in missing if queue in named and (queue != own or workers_use_another)]:
             fix += f", or move the waiting calls with `outbox tasks move --queue {stranded[0]} --to QUEUE`"
         return finding_of(missing, "no worker consumes", fix) or CheckResult("ok", "each queue has a worker")

@@ -55,6 +55,11 @@ class Services:
         self.others = [worker for worker in workers if worker.service.differs_from(own)]
         """The workers of other services than `own`, including those that have stopped."""
 
+    def default_queues_in_use(self) -> list[str]:
+        """Return the default queues that live workers of an app with `own`'s name consume."""
+        of_app = [worker for worker in self._live if self._own.name and worker.app_name == self._own.name]
+        return sorted({worker.default_queue for worker in of_app if worker.consumes("")})
+
     def problems(self) -> Iterator[Problem]:
         """Yield each kind of problem, even if it has no items. May raise TransientError."""
         yield self._mixed_environments()

@@ -104,11 +104,12 @@ class Services:
         outbox.store.workers.record(report(name, periodic=True, **{"queues": (queue,), **own, **code, **fields}))
         return app
 
-    def findings(self, app):
-        """The app's broker knows only of the workers of its default queue."""
+    def findings(self, app, consumed=None):
+        """The app's broker knows only of the workers of the queues `consumed`, or else of its default queue."""
+        own = {app.conf.task_default_queue}
 
         def without_workers(queues):
-            return sorted(set(queues) - {app.conf.task_default_queue})
+            return sorted(own.union(queues) - (own if consumed is None else consumed))
 
         results = Doctor(app.outbox, "worker", without_workers, code=dependencies(app)).results()
         ignored = {"replica set", "privileges", "ticks"}
@@ -242,3 +243,26 @@ def test_a_cancelled_call_gets_its_result_from_its_own_service(services):
     assert shop.outbox.find_tasks().change("cancel", by="ada", why="test").settled == 2
     own_tasks = shop.outbox.store.database["trigger_effects"].find({"state": "pending"})
     assert sorted(task["queue"] for task in own_tasks) == ["billing", "shop"]
+
+
+def test_doctor_only_warns_of_its_shells_default_queue_until_a_call_is_due_there(services):
+    services.add("shop", "shop", {"send": {}})
+    shell = services.add("shop", "celery", {"send": {}}, worker_id="former", stopped=True)
+    ((name, result),) = services.findings(shell, consumed={"shop"}).items()
+    assert (name, result.status) == ("queues", "warning")
+    assert result.fix.endswith("task_default_queue of the workers: shop")
+
+    shell.tasks["send"].apply_async(queue="reports")
+    result = services.findings(shell, consumed={"shop"})["queues"]
+    assert (result.status, result.text) == ("error", "no worker consumes reports")
+
+    shell.tasks["send"].delay()
+    result = services.findings(shell, consumed={"shop"})["queues"]
+    assert (result.status, result.text) == ("error", "no worker consumes celery, reports")
+    assert "`outbox tasks move --queue celery --to QUEUE`" in result.fix
+
+
+def test_doctor_fails_for_a_service_without_workers_although_another_has_some(services):
+    services.add("shop", "shop", {"send": {}})
+    billing = services.add("billing", "billing", {"invoice": {}}, stopped=True)
+    assert services.findings(billing, consumed={"shop"})["queues"].status == "error"
