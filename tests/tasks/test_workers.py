@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -253,7 +254,7 @@ def test_the_readme_example(deploy):
     (shop.folder / "sessions.txt").write_text("\n".join(sessions))
 
     dev = run_dev(shop, "shop", shop.folder)
-    for arguments in (["order.py"], ["-m", "doctest", "-o", "ELLIPSIS", "sessions.txt"]):
+    for arguments in (["order.py"], ["-m", "doctest", "-o", "ELLIPSIS", "sessions.txt"], ["hooks.py"]):
         subprocess.run([sys.executable, *arguments], cwd=shop.folder, env=shop.environment, check=True)
     (order,) = shop.database["orders"].find()
     lines = (
@@ -261,11 +262,18 @@ def test_the_readme_example(deploy):
         "Receipt for ann@example.com",
         "Refund 17 approved by Ann",
         "Noted for Ann: paid",
+        "Released seat 12A",
     )
     log = shop.folder / "dev/logs/worker.log"
     wait_until(lambda: all(line in log.read_text() for line in lines))
     assert log.read_text().count("Please approve refund 17") == 1
     dev.stop()
+
+    run_tests = partial(subprocess.run, [sys.executable, "-m", "pytest"], cwd=shop.folder, env=shop.environment)
+    assert run_tests().returncode == pytest.ExitCode.OK
+    module = shop.folder / "shop.py"
+    module.write_text(re.sub(r"(.*add_undo.*\n)(.*\n)", r"\2\1", module.read_text()))
+    assert run_tests().returncode == pytest.ExitCode.TESTS_FAILED
 
 
 @pytest.mark.long
