@@ -129,3 +129,8 @@ def test_others_cannot_read_approve_or_cancel_a_run(web, cookie):
     assert web.get(f"/runs/{run}/output").status_code == 404
     assert web.post(f"/runs/{run}/approvals/1", json={"is_allowed": True}).status_code == 404
     assert web.post(f"/runs/{run}/cancel").status_code == 404
+
+
+def test_a_webhook_url_with_a_password_is_refused(web, db):
+    assert web.post("/webhooks", json={"url": "https://ann:secret@customer.example/"}).status_code == 422
+    assert db.secrets.count_documents({}) == 0

@@ -2,6 +2,7 @@
 
 import base64
 import secrets
+from asyncio import to_thread
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -10,7 +11,6 @@ from uuid import UUID, uuid4
 
 from agent import app, connect, outbox, run_agent  # type: ignore[import-not-found]
 from fastapi import APIRouter, Body, Cookie, Depends, FastAPI, Header, HTTPException, Request
-from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import FileResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from pydantic import BaseModel, Field, HttpUrl
@@ -40,7 +40,7 @@ def own_run(run: UUID, login: User) -> str:
         raise HTTPException(404, "no such run") from None
     if task.name != run_agent.name or task.tags.get("user") != login.user:
         raise HTTPException(404, "no such run")
-    return task.task_id
+    return str(run)
 
 
 RunId = Annotated[str, Depends(own_run)]
@@ -99,7 +99,11 @@ async def add_webhook(url: Annotated[HttpUrl, Body(embed=True)], login: User, re
     secret = "whsec_" + base64.b64encode(secrets.token_bytes(32)).decode()
     await request.state.db.secrets.insert_one({"_id": name, "customer": login.customer, "secret": secret})
     endpoint = {"url": str(url), "secret": name}
-    await run_in_threadpool(outbox.subscribe, login.customer, name, "customers", types=["run.billed"], vars=endpoint)
+    try:
+        await to_thread(outbox.subscribe, login.customer, name, "customers", types=["run.billed"], vars=endpoint)
+    except InvalidInputError as error:
+        await request.state.db.secrets.delete_one({"_id": name})
+        raise HTTPException(422, str(error)) from None
     return {"id": name, "secret": secret}
 
 
