@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.ids import is_built_in, join_key
 from outbox_core.common.pages import pages_of
-from outbox_core.common.tags import TAGS
 from outbox_core.engine.model.effect import ACCUMULATE
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.undo_data import uncalled_undos
@@ -161,7 +160,7 @@ class TaskEraser:
 
 def _is_fully_erased(task: StoredEffect) -> bool:
     """Release 0.6.0 leaves a task's tags and output, so a task that still has tags is erased again."""
-    return task.is_erased and TAGS not in task.document
+    return task.is_erased and task.tag_entries is None
 
 
 def _is_shown(task: StoredEffect) -> bool:
