@@ -1,5 +1,6 @@
 """A call, event, signal or broker message that has the id and the name of a stored one, but other content."""
 
+import asyncio
 from contextlib import closing
 
 import pytest
@@ -197,6 +198,13 @@ def test_duplicate_differs_passes_for_a_call_whose_stored_arguments_have_changed
     assert '"args":[1]' not in shop.row(result)["message"]
     assert book.apply_async((1,), task_id="order-17").duplicate
     assert not recwarn.list
+
+
+def test_an_awaited_call_says_whether_it_is_a_duplicate(shop):
+    book = shop.task(function=lambda: None)
+    results = [asyncio.run(book.aapply_async(task_id="order-17")) for _ in range(2)]
+    assert [result.duplicate for result in results] == [False, True]
+    assert len(shop.kit.effects()) == 1
 
 
 @pytest.mark.parametrize("first_is", ["direct", "undelivered", "delivered", "taken"])
