@@ -16,7 +16,7 @@ from pydantic import SecretStr
 
 import examples.bots  # Registers the bots.
 import outbox_core
-from outbox_core import dev
+from outbox_core import dev, webhook
 from outbox_core.common.limits import Limits
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Subscription
@@ -205,7 +205,8 @@ def test_examples_import_only_exported_names() -> None:
     used = {name.removeprefix("outbox_core.") for name in imported if name.startswith("outbox_core.")}
     assert "Outbox" in used
     servers = {f"dev.{name}" for name in dev.__all__}
-    assert used <= {*outbox_core.__all__, *servers, "testing.OutboxTest"}
+    webhooks = {f"webhook.{name}" for name in webhook.__all__}
+    assert used <= {*outbox_core.__all__, *servers, *webhooks, "testing.OutboxTest"}
 
 
 def test_print_it_prints_and_is_done(outbox: Outbox, capsys: pytest.CaptureFixture[str]) -> None:
