@@ -184,6 +184,13 @@ groups:
           summary: The broker or the result backend does not take what tasks send.
           runbook: docs/runbook.md#outboxundelivered
 
+      - alert: OutboxFailingWrite
+        expr: outbox_alarms{alarm="failing_write"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Tasks wait because a write keeps failing.
+          runbook: docs/runbook.md#outboxfailingwrite
+
       - alert: OutboxUnreadableSchedule
         expr: outbox_alarms{alarm="unreadable_schedule"} > 0
         labels: {severity: warning}

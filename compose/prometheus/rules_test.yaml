@@ -309,6 +309,16 @@ tests:
       - {eval_time: 20m, alertname: OutboxUndelivered, exp_alerts: []}
   - interval: 1m
     input_series:
+      - {series: 'outbox_alarms{alarm="failing_write"}', values: '1x10 0x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OutboxFailingWrite
+        exp_alerts:
+          - exp_labels: {alarm: 'failing_write', severity: 'warning'}
+            exp_annotations: {summary: 'Tasks wait because a write keeps failing.', runbook: docs/runbook.md#outboxfailingwrite}
+      - {eval_time: 20m, alertname: OutboxFailingWrite, exp_alerts: []}
+  - interval: 1m
+    input_series:
       - {series: 'outbox_alarms{alarm="long_event_chain"}', values: '1x10 0x20'}
     alert_rule_test:
       - eval_time: 5m

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import sys
-import threading
 from contextvars import Context
 from typing import TYPE_CHECKING
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.common.system import SystemClock
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ def resume_in_child(resume: Callable[[], None]) -> None:
     if _uses_gevent():
         sys.modules["gevent"].spawn(run)
     else:
-        threading.Thread(target=Context().run, args=(run,), name="outbox-follow-resume", daemon=True).start()
+        OutboxThread(target=Context().run, args=(run,), name="outbox-follow-resume", daemon=True).start()
 
 
 def _uses_gevent() -> bool:

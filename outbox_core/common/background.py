@@ -13,6 +13,10 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 
+class OutboxThread(threading.Thread):
+    """A thread of the outbox that may call tasks. Unlike a task's own thread, it makes no call on behalf of a run."""
+
+
 def in_background(purpose: str, function: Callable[[], _T]) -> Future[_T]:
     """Start a function in a new thread. Unlike an executor's thread, this one does not delay the process's exit."""
     future: Future[_T] = Future()
@@ -23,7 +27,7 @@ def in_background(purpose: str, function: Callable[[], _T]) -> Future[_T]:
         except BaseException as error:  # noqa: BLE001 - `result` raises it
             future.set_exception(error)
 
-    threading.Thread(target=run, name=f"outbox: {purpose}", daemon=True).start()
+    OutboxThread(target=run, name=f"outbox: {purpose}", daemon=True).start()
     return future
 
 

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.after_fork import resume_in_child
+from outbox_core.common.background import OutboxThread
 from outbox_core.common.system import SystemClock
 from outbox_core.common.user_code import log_failure, require_finished, require_synchronous
 from outbox_core.engine.run.running import acting_for
@@ -137,7 +138,7 @@ class Followers:
         with self._changed:
             if not self._is_running:
                 stop_watching = self._watch(self._wake)
-                threading.Thread(target=self._run, args=(stop_watching,), name="outbox-followers", daemon=True).start()
+                OutboxThread(target=self._run, args=(stop_watching,), name="outbox-followers", daemon=True).start()
                 self._is_running = True
             self._followers.append(follower)
             self._changed.notify()

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-import threading
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.common.process import PerProcess, new_lock
 from outbox_core.common.user_code import require_callbacks, require_finished, require_synchronous, reraise_shutdown
 from outbox_core.engine.run.running import acting_for
@@ -13,6 +13,7 @@ from outbox_core.feature_runtime import LifecycleListeners
 from outbox_core.lifecycle.observers import forbid_in_observer
 
 if TYPE_CHECKING:
+    import threading
     from collections.abc import Callable
     from datetime import timedelta
 
@@ -86,7 +87,7 @@ class BoundedCall:
         if not busy.acquire(blocking=False):
             _log.warning("%s still hangs; this call is dropped", self._what)
             return False
-        thread = threading.Thread(target=self._run, args=(argument, busy), name="outbox-outlet", daemon=True)
+        thread = OutboxThread(target=self._run, args=(argument, busy), name="outbox-outlet", daemon=True)
         try:
             thread.start()
         except RuntimeError as error:

@@ -211,7 +211,10 @@ class DurableTask(Task):
     @_Default
     def output(self) -> TaskOutput:
         """The output of the running call, with the method `write`. See docs/reference/output.md."""
-        return getattr(super(), "output", TaskOutput(self))  # A later base class may have its own.
+        try:
+            return super().output  # type: ignore[no-any-return]  # A later base class may have its own.
+        except AttributeError:
+            return TaskOutput(self)
 
     @_Default
     def tenant(self) -> str:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import current_task
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.engine.run.cancellation import current_check
 from outbox_core.errors import ConfigurationError
 
@@ -33,8 +34,8 @@ def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
 
 def runs_beside_thread() -> list[Context]:
     """Return the contexts of the runs that may have started this thread, or none if it has its own run."""
-    is_outboxs_own = threading.current_thread().name.startswith("outbox")
-    if not _runs or _has_run() or is_outboxs_own or threading.current_thread() is threading.main_thread():
+    thread = threading.current_thread()
+    if not _runs or _has_run() or isinstance(thread, OutboxThread) or thread is threading.main_thread():
         return []
     return [context.copy() for _task, context in list(_runs.values())]
 

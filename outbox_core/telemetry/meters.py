@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
 FAILURES_PER_MINUTE = 10
 
+LASTING_FAILURE_S = 60.0
+"""How long a write fails before it raises `Alarm.FAILING_WRITE`."""
+
 REST = "_other"
 """The label that aggregates everything outside the top entries."""
 
@@ -97,6 +100,9 @@ class Alarm(StrEnum):
 
     UNDELIVERED = "undelivered"
     """The broker or a Redis result backend has not taken a stored call or result for over a minute."""
+
+    FAILING_WRITE = "failing_write"
+    """For over a minute, MongoDB has not taken a run's output, or a write for the calls that wait for a limit."""
 
     LONG_EVENT_CHAIN = "long_event_chain"
     """More than MAX_DEPTH events have each caused the next, so subscribers may be in a loop."""

@@ -7,6 +7,7 @@ import threading
 from datetime import timedelta
 from typing import TYPE_CHECKING, Self
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.common.ids import Id, as_id
 from outbox_core.errors import ConfigurationError, OutboxError
 from outbox_core.handlers import observers
@@ -98,7 +99,7 @@ class LifecycleConsumer:
         """Run in a background thread. Idempotent. A forked process must start its own thread."""
         if self._thread is None or not self._thread.is_alive():
             self._stopping = False
-            self._thread = threading.Thread(target=self.run, name=f"outbox-{self.consumer_id}", daemon=True)
+            self._thread = OutboxThread(target=self.run, name=f"outbox-{self.consumer_id}", daemon=True)
             self._thread.start()
 
     def stop(self) -> None:

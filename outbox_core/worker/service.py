@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.engine.dispatch.dispatcher import Dispatcher
 from outbox_core.engine.dispatch.loop import Loop
 from outbox_core.engine.dispatch.messages import PermitFreed
@@ -227,7 +227,7 @@ class WorkerService:
         if self.dispatcher is not None:
             self.dispatcher.flush(self.outbox.settings.limits.effect_lease.total_seconds())
         self.outbox.flush_meters()
-        threading.Thread(target=self._close, name="outbox: closing", daemon=True).start()
+        OutboxThread(target=self._close, name="outbox: closing", daemon=True).start()
 
     def _close(self) -> None:
         """Close the connection without delaying the shutdown. The process may continue, as it does in tests."""

@@ -100,6 +100,19 @@ def test_a_killed_workers_items_are_replaced_by_the_next_attempts(tmp_path, mong
         assert len(run.attempts()) == 2
 
 
+def test_a_killed_workers_items_are_replaced_although_the_next_attempt_writes_none(tmp_path, mongo_server):
+    with writing_shop(tmp_path, mongo_server) as shop:
+        first = shop.worker("-nfirst")
+        marker = tmp_path / "written"
+        result = shop.app.tasks["writing_once"].delay(str(marker))
+        wait_until(lambda: shop.database["task_output"].count_documents({}), WITHIN_S, "the first item")
+        first.kill()
+        shop.worker("-nsecond")
+        result.get(WITHIN_S)
+        lost, empty = shop.app.outbox.output(result.id)
+    assert (lost.value, empty.value, empty.part, empty.is_first) == ("lost", "", lost.part, True)
+
+
 def test_a_worker_that_wakes_after_its_lease_adds_nothing_to_the_next_attempt(tmp_path, mongo_server):
     with writing_shop(tmp_path, mongo_server) as shop:
         frozen = shop.worker("-nfrozen")

@@ -44,3 +44,11 @@ def register(app):
 
         self.step.run("title", self.output.write, "title")
         return self.step.run("numbers", write_numbers)
+
+    @app.task(name="writing_once", **options)
+    def writing_once(self, marker_file):
+        """Write an item and hang, unless an earlier run has done so."""
+        if not Path(marker_file).exists():
+            Path(marker_file).touch()
+            self.output.write("lost")
+            time.sleep(120)

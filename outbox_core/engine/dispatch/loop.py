@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
-from outbox_core.common.background import log_in_background
+from outbox_core.common.background import OutboxThread, log_in_background
 from outbox_core.common.stacks import Stack
 from outbox_core.errors import OutboxError
 
@@ -75,7 +75,7 @@ class Loop:
     def _start_thread(self) -> None:
         with self._lock:
             if self._thread is None and self._is_started and not self._stopped.is_set():
-                thread = threading.Thread(target=self._run, name=f"outbox: {self._activity}", daemon=True)
+                thread = OutboxThread(target=self._run, name=f"outbox: {self._activity}", daemon=True)
                 thread.start()
                 self._thread = thread
 
@@ -169,7 +169,7 @@ def start_reading(read: Callable[[], _T]) -> Callable[[], _T]:
         thread.join()
         return future.result()
 
-    thread = threading.Thread(target=run, name="outbox: reading", daemon=True)
+    thread = OutboxThread(target=run, name="outbox: reading", daemon=True)
     try:
         thread.start()
     except RuntimeError:  # The process is exiting, or has too many threads.

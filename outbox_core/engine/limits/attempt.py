@@ -17,6 +17,7 @@ from outbox_core.engine.model.effect import Reservation
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.stored_queues import is_parked, left_queue, task_of
 from outbox_core.errors import TransientError
+from outbox_core.telemetry.meters import LASTING_FAILURE_S, Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -235,12 +236,18 @@ class ClaimAttempt:
 
     def _try(self, write: Callable[[], None], purpose: str) -> None:
         """Make a write that the next claim repeats if it fails. The claimed effects must still reach their worker."""
+        failing_since = self._backlog.failing_since
         try:
             write()
         except TransientError as error:
             text = f"the waiting calls of {self._rules.queue} could not {purpose}"
-            if self._runtime.log_throttle.is_time(text, self._runtime.clock.monotonic()):
+            now = self._runtime.clock.monotonic()
+            if self._runtime.log_throttle.is_time(text, now):
                 _log.warning("%s: %s", text, error)
+            if now - failing_since.setdefault(purpose, now) >= LASTING_FAILURE_S:
+                self._runtime.meters.alarm(Alarm.FAILING_WRITE, self._rules.queue, f"{text}: {error}")
+        else:
+            failing_since.pop(purpose, None)
 
     def _reserve(self, waiting: Sequence[Candidate]) -> None:
         usable = (call for call in self._calls if call in self._started or call.can_start)

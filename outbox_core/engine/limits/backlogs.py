@@ -40,6 +40,8 @@ class Backlog:
     """When a claim last got an effect."""
     bulk_at: float = -math.inf
     """When calls may be parked in bulk again."""
+    failing_since: dict[str, float] = field(default_factory=dict)
+    """Since when each write for its waiting calls has failed, by its purpose."""
     checked_to: str = ""
     """The line at which the sweep continues to check that parked calls have lines."""
 

@@ -330,6 +330,8 @@ class Effect:
     """How often a webhook's endpoint has postponed it with Retry-After."""
     charges: Charges = ()
     """Its keys and costs under its limits."""
+    may_have_output: bool = False
+    """Whether an earlier run has written output, or was ended before it could report that."""
 
     @property
     def task_id(self) -> str:

@@ -55,8 +55,10 @@ class Result:
     """Whether the task has used steps, and so may have signals that it has not read."""
     calls_ordinary: bool = False
     """Whether the run has called an ordinary task that stores a result, which an erasure cannot find."""
+    has_output: bool = False
+    """Whether the run has written output, which a later run may have to replace."""
     interrupted: bool = False
-    """Whether the worker ended the run before it could report `calls_ordinary`."""
+    """Whether the worker ended the run before it could report `calls_ordinary` and `has_output`."""
     batch_limit: int = 0
     """The size of the largest batch in which a retry may run, or 0 for any."""
     shown: str | None = None

@@ -256,6 +256,7 @@ class TransitionValues:
     retry: NewTask | None = None
     placement: Placement | None = None
     calls_ordinary: bool = False
+    has_output: bool = False
     interrupted: bool = False
     unstarted: bool = False
     """Whether the claim is known to have started no run."""
@@ -300,6 +301,7 @@ class Settlement:
     retry: NewTask | None = None
     placement: Placement | None = None
     calls_ordinary: bool = False
+    has_output: bool = False
     interrupted: bool = False
     batch_limit: int = 0
     keep: timedelta | None = None
@@ -332,6 +334,7 @@ class Settlement:
             retry=self.retry,
             placement=self.placement,
             calls_ordinary=self.calls_ordinary,
+            has_output=self.has_output,
             interrupted=self.interrupted,
             batch_limit=self.batch_limit,
             keep=self.keep,

@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 STREAM = "outbox_output"
 """The trace entry with the key of the stream that a call writes to, unless that is a new one of its own."""
 
+REPEATS = "outbox_repeats"
+"""The trace entry of a task whose steps an operator has removed, and of the new tasks of a repeated `step.call`."""
+
 STREAM_FIELDS = ("erased", "created_at", "first_created_at", f"trace.{STREAM}")
 """The fields that `stored_stream_of` reads."""
 

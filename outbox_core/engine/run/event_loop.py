@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.django_threads import closing_connections
 from outbox_core.common.process import PerProcess
@@ -88,7 +88,7 @@ def _start_loop() -> asyncio.AbstractEventLoop:
     loop.set_default_executor(loop_threads.get())
     loop.set_task_factory(_create_task)
     try:
-        threading.Thread(target=_run_loop, args=(loop,), name=LOOP_THREAD, daemon=True).start()
+        OutboxThread(target=_run_loop, args=(loop,), name=LOOP_THREAD, daemon=True).start()
     except RuntimeError:
         loop.close()
         loop_threads.swap(None)

@@ -298,6 +298,7 @@ class HeldJobs:
             failed_steps=result.failed_steps,
             path=result.path,
             calls_ordinary=result.calls_ordinary,
+            has_output=result.has_output,
             interrupted=result.interrupted,
             batch_limit=result.batch_limit,
             keep=job.keep,

@@ -132,6 +132,7 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     fields["due_at"] = fields["due_at"] or fields["created_at"]
     fields["trace"] = fields["trace"] or {}
     fields["runs_alone"] = fields["runs_alone"] is True
+    fields["may_have_output"] = not document.keys().isdisjoint(("has_output", "interrupted", "terminated_claim"))
     return Effect(**fields, charges=read_charges(document))
 
 

@@ -38,6 +38,7 @@ from outbox_core.engine.model.states import (
     State,
 )
 from outbox_core.engine.model.stored_queues import PARKED, unlimited_queue
+from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.store.effects_codec import call_fields
 from outbox_core.engine.store.sweep_codec import UNDO_CHECKED
 from outbox_core.engine.workflows.paths import OPEN_WAIT
@@ -215,7 +216,7 @@ def _start_mark(edge: Edge) -> dict[str, Any]:
 def _interruption(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     """Return the field that marks a task as `interrupted`, if its run was killed or its lease has expired.
 
-    The run could not report `calls_ordinary`. The history also shows the interruption, but an erasure removes it.
+    The run could not report `calls_ordinary` or `has_output`. The history shows it too, but an erasure removes that.
     """
     was_killed = values.error_class in (*KILLED, BotOverstayedError.__name__)
     return {"interrupted": True} if edge is RECLAIM or was_killed or values.interrupted else {}
@@ -241,6 +242,8 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
         fields[UNDO_CHECKED] = "$$REMOVE"
     if edge is REPLAY and values.failed_steps:
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT, "unreached"), "$$REMOVE")
+    if values.from_start or (edge in (REPLAY, RERUN) and values.failed_steps):
+        fields[f"trace.{REPEATS}"] = "1"
     if values.accept_changes:  # A claim would copy `waits_for`.
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT), "$$REMOVE")
         fields |= {"state": "$state", "not_before": {"$min": ["$not_before", NOW]}}
@@ -316,8 +319,8 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         fields["done_after"] = _done_after(values.done_after) if values.done_after else "$$REMOVE"
     if values.is_refusal:
         fields["refusals"] = _plus_one("refusals")
-    if values.calls_ordinary:
-        fields["calls_ordinary"] = True
+    reports = {"calls_ordinary": values.calls_ordinary, "has_output": values.has_output}
+    fields |= {name: True for name, is_true in reports.items() if is_true}
     if values.from_start:
         fields |= dict.fromkeys(("steps", "waits_for", "set_aside", "done_after", *PATH_FIELDS), "$$REMOVE")
     if values.path is not None:

@@ -10,6 +10,7 @@ import time
 from contextvars import Context
 from typing import TYPE_CHECKING
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.common.django_threads import closing_connections
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ _log = logging.getLogger("outbox.follow")
 
 def start_thread(target: Callable[[], None], name: str) -> None:
     """Start a daemon thread that inherits neither the caller's tenant nor its transaction."""
-    threading.Thread(target=Context().run, args=(target,), name=name, daemon=True).start()
+    OutboxThread(target=Context().run, args=(target,), name=name, daemon=True).start()
 
 
 class SharedThread:

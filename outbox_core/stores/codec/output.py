@@ -36,6 +36,7 @@ def page_document(page: Page, check_at: datetime) -> dict[str, Any]:
         "next": page.end.offset,
         "size": page.end.size,
         "items": [[entry.data.decode(), entry.step, entry.part, entry.is_first] for entry in page.entries],
+        "parts": sorted({entry.part for entry in page.entries}),
         "check_at": check_at,
     }
 

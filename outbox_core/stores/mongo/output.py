@@ -141,6 +141,10 @@ class MongoOutput:
             for one in rejections
         }
 
+    def parts(self, key: str) -> Collection[str]:
+        with translated():
+            return set(self._pages.distinct("parts", _of_stream(key)))
+
     def claims(self, effect_ids: Collection[str]) -> Mapping[str, str]:
         tasks = self._tasks(effect_ids, {"state": State.CLAIMED.value}, ["claim_id"])
         return {task.effect_id: task.claim_id for task in tasks}

@@ -39,6 +39,7 @@ from outbox_core.tasks.current import NewChord, current_attempt
 from outbox_core.tasks.deadlines import call_unwatched
 from outbox_core.tasks.headers import context_headers, inherited_headers, short_headers
 from outbox_core.tasks.internals import FailureHooks, change_class, is_awaited
+from outbox_core.tasks.output.streams import next_writer
 from outbox_core.tasks.redis_results import RedisResults, is_redis_backend
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.broker import broker_of
@@ -67,6 +68,9 @@ SHARED_HEADERS = "outbox_shared_headers"
 
 CALLERS_TAGS = "outbox_callers_tags"
 """The field of a stored body with the tags for it and its error links. A member's own tags do not reach them."""
+
+CHORD_WRITER = "outbox_chord_writer"
+"""The field of a stored body with the chord's position among the writers of a shared output stream."""
 
 _T = TypeVar("_T")
 _logger = logging.getLogger("outbox.run")
@@ -180,6 +184,8 @@ class DurableBackend(FailureHooks):
         fields: dict[str, Any] = {"args": [{**body, "options": dict(body.options)}], "kwargs": {}}
         if has_tags(body.task) and (tags := {**inherited_tags(), **given_tags(body.options)}):
             fields[CALLERS_TAGS] = tags
+        if writer := next_writer(body.task):
+            fields[CHORD_WRITER] = writer
         position = len(canvas.calls)
 
         def store() -> None:

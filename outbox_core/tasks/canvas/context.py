@@ -11,9 +11,10 @@ from celery.utils.functional import arity_greater
 
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.engine.run.running import assigned
-from outbox_core.tasks.canvas.backend import CALLERS_TAGS, SHARED_HEADERS
+from outbox_core.tasks.canvas.backend import CALLERS_TAGS, CHORD_WRITER, SHARED_HEADERS
 from outbox_core.tasks.headers import MEMBER, as_fields, context_headers, custom_headers
 from outbox_core.tasks.internals import as_current_task
+from outbox_core.tasks.output.streams import following_chord
 from outbox_core.tasks.own_tasks import task_signals
 from outbox_core.tasks.sending.tags import acting_for_tags
 from outbox_core.tasks.serialization import read_fields
@@ -47,6 +48,7 @@ def as_last_member(attempt: CurrentAttempt, chord: Chord, stored: Mapping[str, A
     with (
         as_current_task(app.tasks.get(name) or attempt.task, request),
         assigned(acting_for_tags, stored.get(CALLERS_TAGS, {})),
+        following_chord(stored.get(CHORD_WRITER, "")),
     ):
         yield {header: value for header, value in headers.items() if header in inherited and value != name}
 

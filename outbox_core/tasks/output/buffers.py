@@ -10,9 +10,11 @@ from uuid import uuid4
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.output.model import MAX_PAGE_ITEMS, MAX_STREAM_BYTES, End, Entry, Page, Position
 from outbox_core.tasks.output.streams import is_shared, stream_of
+from outbox_core.telemetry.meters import LASTING_FAILURE_S, Alarm
 
 if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Effect
+    from outbox_core.telemetry.meters import Meters
 
 _FULL_PAGE_BYTES = 64 * 1024
 
@@ -20,12 +22,13 @@ _FULL_PAGE_BYTES = 64 * 1024
 class Buffer:
     """One run's unstored items, and what it knows about its stream. The `Flusher`'s lock protects it."""
 
-    def __init__(self, effect: Effect, claim_id: str) -> None:
+    def __init__(self, effect: Effect, claim_id: str, meters: Meters) -> None:
         self.key = stream_of(effect)
         self.tenant_id = effect.tenant_id
         self.effect_id = effect.effect_id
         self.task_id = effect.task_id
         self.claim_id = claim_id
+        self._meters = meters
         self.token = uuid4().hex
         self.entries: deque[Entry] = deque()
         self.size = 0
@@ -43,6 +46,7 @@ class Buffer:
         self.next_tick = 0.0
         self.retry_at = 0.0
         self.failures = 0
+        self._failing_since = 0.0
         self.is_discarding = False
         self.error: Exception | None = None
         """Why items that `write` had accepted cannot be stored."""
@@ -91,6 +95,15 @@ class Buffer:
         self.page = None
         self.next_tick = next_tick
         self.failures = 0
+
+    def note_failure(self, error: Exception, now: float) -> None:
+        """Count a failed insert or read, and raise an alarm if they have failed for long."""
+        if not self.failures:
+            self._failing_since = now
+        self.failures += 1
+        if now - self._failing_since >= LASTING_FAILURE_S:
+            text = f"task {self.task_id} of tenant {self.tenant_id} waits, because its output cannot be stored: {error}"
+            self._meters.alarm(Alarm.FAILING_WRITE, "output", text)
 
     def note_overtaken(self) -> None:
         """Note that another run's page is in the place of its own."""

@@ -151,12 +151,13 @@ class Flusher:
     def _note_failure(self, buffers: Sequence[Buffer], error: Exception) -> None:
         if not buffers[0].failures:
             _logger.warning("output cannot be stored yet: %s", error)
+        now = time.monotonic()
         with self._lock:
             for buffer in buffers:
                 if isinstance(error, AccessDeniedError):  # Waiting for a new role would occupy the whole pool.
                     _refuse(buffer, AccessDeniedError(str(error)))
-                buffer.retry_at = time.monotonic() + _FIRST_BACKOFF_S * 2 ** min(buffer.failures, _MAX_DOUBLINGS)
-                buffer.failures += 1
+                buffer.retry_at = now + _FIRST_BACKOFF_S * 2 ** min(buffer.failures, _MAX_DOUBLINGS)
+                buffer.note_failure(error, now)
 
 
 def _sent_together(due: Sequence[Buffer]) -> list[Buffer]:

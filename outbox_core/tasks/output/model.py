@@ -41,7 +41,10 @@ class OutputItem:
     part: str
     """Identifies one step of one task, or the code between two of its steps."""
     is_first: bool
-    """Whether it begins an attempt at its part, and so replaces the part's earlier items."""
+    """Whether it begins an attempt at its part, and so replaces the part's earlier items.
+
+    If an attempt succeeds without writing, the outbox replaces the earlier items by one with the value "".
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +167,9 @@ class OutputStore(Protocol):
 
     def insert(self, pages: Sequence[Page]) -> Mapping[Position, OutboxError | None]:
         """Store pages, and return the error of each one that was refused. It is None if a page starts there already."""
+
+    def parts(self, key: str) -> Collection[str]:
+        """Return the parts that have items in a stream."""
 
     def claims(self, effect_ids: Collection[str]) -> Mapping[str, str]:
         """Return the current claim id of each of these tasks that is claimed."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from concurrent.futures import Future
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 _ROUND_S = 0.1
 _COMMANDS_PER_S = 30
 _FAILURE_PAUSE_S = 0.5
+_WARNING_GAP_S = 10.0
 _WINDOW = 5_000
 """The number of offsets of one stream that a round reads."""
 
@@ -110,7 +112,7 @@ class OutputPoller:
         self._lock = threading.Lock()
         self._waiting: dict[Future[Batch], Cursor] = {}
         self._is_running = False
-        self._is_failing = False
+        self._warned_at = -math.inf
 
     def submit(self, cursor: Cursor) -> Future[Batch]:
         """Ask for the next batch, which arrives when there are pages, an end or an error. This never blocks."""
@@ -142,7 +144,6 @@ class OutputPoller:
         except Exception as error:  # noqa: BLE001 - the readers get it
             self._note_failure(waiting, error)
             return _FAILURE_PAUSE_S
-        self._is_failing = False
         for future, cursor in waiting.items():
             result = results[cursor]
             if isinstance(result, Exception) or result.pages or result.has_ended:
@@ -153,8 +154,8 @@ class OutputPoller:
         """After a transient error the readers ask again, because their outbox may have been closed and reconnected."""
         is_misconfigured = isinstance(error, AccessDeniedError | NoDefaultServerError)
         is_lasting = is_misconfigured or not isinstance(error, TransientError)
-        if not is_lasting and not self._is_failing:
-            self._is_failing = True
+        if not is_lasting and time.monotonic() - self._warned_at >= _WARNING_GAP_S:
+            self._warned_at = time.monotonic()
             _logger.warning("output cannot be read, still waiting: %s", error)
         for future in waiting:
             _answer(future, error if is_lasting else Batch((), has_ended=False))

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key, split_key
 from outbox_core.engine.model.causes import current_cause
-from outbox_core.engine.model.streams import STREAM, new_stream
+from outbox_core.engine.model.streams import REPEATS, STREAM, new_stream
 from outbox_core.engine.run.running import assigned
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
+    from contextlib import AbstractContextManager
 
     from outbox_core.engine.model.effect import Effect
 
@@ -27,6 +28,7 @@ WRITER = "outbox_writer"
 """The trace entry that names a call's position in a shared stream. A call that is made again has the same one."""
 
 _positions: ContextVar[Iterator[str] | None] = ContextVar("outbox_output_positions", default=None)
+_chord_positions: ContextVar[Iterator[str] | None] = ContextVar("outbox_output_chord_positions", default=None)
 
 
 def stream_of(effect: Effect) -> str:
@@ -52,22 +54,43 @@ def writer_of(effect: Effect) -> str:
 
 def positions_after(effect: Effect, step: str = "") -> Iterator[str]:
     """Return the positions of the calls that a task makes in a step, or else with its outcome."""
-    return (json.dumps([writer_of(effect), step, number]) for number in count())
+    return _positions_from(writer_of(effect), step)
+
+
+def _positions_from(writer: str, step: str) -> Iterator[str]:
+    return (json.dumps([writer, step, number]) for number in count())
+
+
+def next_writer(name: str) -> str:
+    """Return the WRITER of a new call or chord, or "" if it does not share a stream."""
+    positions = _positions.get()
+    if positions is None:
+        return ""
+    return sha256(join_key(next(positions), name).encode()).hexdigest()[:16]
+
+
+def following_chord(writer: str) -> AbstractContextManager[object]:
+    """Give the block's calls the positions after a chord. The task that ends the chord has no fixed position."""
+    return assigned(_chord_positions, _positions_from(writer, "") if writer else None)
 
 
 @contextmanager
-def sharing_stream(effect: Effect, positions: Iterator[str]) -> Iterator[None]:
-    """Let the calls that are made in the block write to this task's stream, each at the next position."""
-    with assigned(current_cause, {**current_cause.get(), STREAM: stream_of(effect)}), assigned(_positions, positions):
+def sharing_stream(effect: Effect, positions: Iterator[str], *, repeats: bool = False) -> Iterator[None]:
+    """Let the calls that are made in the block write to this task's stream, each at the next position.
+
+    `repeats` means that earlier calls have had these positions.
+    """
+    trace = {**current_cause.get(), STREAM: stream_of(effect)}
+    if repeats or REPEATS in effect.trace:
+        trace[REPEATS] = "1"
+    with assigned(current_cause, trace), assigned(_positions, _chord_positions.get() or positions):
         yield
 
 
 def with_writer(trace: Mapping[str, str], tenant_id: str, task_name: str) -> Mapping[str, str]:
     """Return a new call's trace entries with its WRITER, or without the stream if that is another tenant's."""
-    positions = _positions.get()
-    if STREAM not in trace or positions is None:
+    if STREAM not in trace or _positions.get() is None:
         return trace
     if split_key(trace[STREAM])[0] != tenant_id:
         return {name: value for name, value in trace.items() if name != STREAM}
-    writer = sha256(join_key(next(positions), task_name).encode()).hexdigest()[:16]
-    return {**trace, WRITER: writer}
+    return {**trace, WRITER: next_writer(task_name)}

@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import SoftTimeLimitExceeded
 
+from outbox_core.common.background import in_background
+from outbox_core.common.system import retry_transient
+from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import assigned
-from outbox_core.errors import ConfigurationError, InvalidInputError
+from outbox_core.errors import AccessDeniedError, ConfigurationError, InvalidInputError
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.output.buffers import Buffer
 from outbox_core.tasks.output.model import MAX_VALUE_BYTES, Entry
-from outbox_core.tasks.output.streams import writer_of
+from outbox_core.tasks.output.streams import stream_of, writer_of
 from outbox_core.tasks.threads import value_in_run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     from outbox_core.tasks.output.flushing import Flusher
     from outbox_core.tasks.running.claimed import ClaimedTask
@@ -31,6 +36,12 @@ if TYPE_CHECKING:
 
 _stored_step: ContextVar[str] = ContextVar("outbox_output_step", default="")
 """The label of the running step. Unlike `current_step`, it is never a step of an eager call."""
+
+_HANDLERS = -1
+"""The section of a task's handlers."""
+
+_EMPTY = b'""'
+"""The value that replaces a part's items if its new attempt writes none. It adds nothing to a reader's text."""
 
 
 class TaskOutput:
@@ -69,16 +80,26 @@ def _encode(value: object) -> bytes:
 
 
 class RunOutput:
-    """The output of one run. Thread-safe. A run that writes nothing sends no command."""
+    """The output of one run. Thread-safe.
 
-    def __init__(self, task: Any, run: ClaimedTask, state: RunState) -> None:
+    A place is a step's label, or the number of a section, which is the code between two steps. A run that writes
+    nothing sends no command, unless an earlier attempt may have written.
+    """
+
+    def __init__(self, task: Any, run: ClaimedTask, state: RunState, section: Callable[[], int | None]) -> None:
         self._task = task
         self._run = run
         self._state = state
+        self._section = section
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._begun: set[str | int] = set()
         self._running: list[str] = []
+        self._finished: set[str | int] = set()
+        """The places that have ended without an item since the last flush."""
+        self._earlier_parts: set[str] = set()
+        """The parts in which earlier attempts have left items."""
+        self._must_read_parts = run.effect.may_have_output or REPEATS in run.effect.trace
         self._open: tuple[Flusher, Buffer] | None = None
 
     @contextmanager
@@ -91,10 +112,29 @@ class RunOutput:
         finally:
             self._running.remove(step)
 
-    def write(self, data: bytes, step: str, stretch: Callable[[], int | None]) -> None:
+    @property
+    def _may_have_earlier_items(self) -> bool:
+        return self._must_read_parts or bool(self._earlier_parts)
+
+    def end_section(self) -> None:
+        """Note that the code before a step has ended."""
+        if self._may_have_earlier_items:
+            self.note_finished(self._section())
+
+    def note_success(self) -> None:
+        """Note that the task has succeeded, which also outdates what the handlers of failed attempts have written."""
+        self.end_section()
+        self.note_finished(_HANDLERS)
+
+    def note_finished(self, place: str | int | None) -> None:
+        """Note that a place's code has run to its end. If it wrote nothing, the next flush clears its earlier items."""
+        if self._may_have_earlier_items and place is not None and place not in self._begun and not is_replaying():
+            self._finished.add(place)
+
+    def write(self, data: bytes, step: str) -> None:
         """Buffer an encoded value, unless another run writes it.
 
-        `step` is the step that the writer knows of, if any. `stretch` is `RunSteps.stretch`.
+        `step` is the step that the writer knows of, if any.
         """
         if is_replaying():
             return
@@ -103,28 +143,33 @@ class RunOutput:
                 f"task {self._task.name}: output can be written only by the run's process, before its outcome is stored"
             )
         self._raise_error()
-        place = self._place(step, stretch)
+        place = self._place(step)
         if place is None:
             return
-        step = place if isinstance(place, str) else ""
-        entry = Entry(data, step, self._part(place), is_first=False)
         with self._lock:
-            if self._open is None:
-                self._open = (self._task.app.outbox.store.output_flusher, Buffer(self._run.effect, self._run.claim_id))
-            flusher, buffer = self._open
-            flusher.add(buffer, entry._replace(is_first=place not in self._begun))
-            self._begun.add(place)
+            self._add(data, place)
 
-    def _place(self, step: str, stretch: Callable[[], int | None]) -> str | int | None:
-        """Return an item's step, or else its stretch. No item is skipped while a step's function is running."""
+    def _add(self, data: bytes, place: str | int) -> None:
+        if self._open is None:
+            run = self._run
+            buffer = Buffer(run.effect, run.claim_id, run.runtime.meters)
+            self._open = (self._task.app.outbox.store.output_flusher, buffer)
+            run.job.result.has_output = True
+        flusher, buffer = self._open
+        step = place if isinstance(place, str) else ""
+        flusher.add(buffer, Entry(data, step, self._part(place), is_first=place not in self._begun))
+        self._begun.add(place)
+
+    def _place(self, step: str) -> str | int | None:
+        """Return an item's step, or else its section. No item is skipped while a step's function is running."""
         running = list(self._running)
         is_plain_thread = current_attempt.get() is None
         if step in running:
             return step
         if not running:
-            return stretch()
-        if not is_plain_thread and (passed := stretch()) is not None:
-            return passed
+            return self._current_section()
+        if not is_plain_thread and (section := self._current_section()) is not None:
+            return section
         if is_plain_thread and len(running) > 1:
             raise ConfigurationError(
                 f"task {self._task.name}: several steps are running, and this thread's output belongs to none of them; "
@@ -132,16 +177,42 @@ class RunOutput:
             )
         return running[-1]
 
+    def _current_section(self) -> int | None:
+        return _HANDLERS if self._state.body_ended else self._section()
+
     def _part(self, place: str | int) -> str:
         identity = (writer_of(self._run.effect), place)
         return sha256(json.dumps(identity).encode()).hexdigest()[:16]
 
     def begin_again(self, step: str) -> None:
         """Let a step's next item replace its earlier ones, because its function is called again in this run."""
-        self._begun.discard(step)
+        if step in self._begun:
+            self._begun.remove(step)
+            self._earlier_parts.add(self._part(step))
+
+    def _clear_finished(self) -> None:
+        """Replace the items that earlier attempts have left in the places that have ended without an item."""
+        if self._must_read_parts:  # In a thread, because the deadline of the task's transaction must not apply.
+            self._earlier_parts.update(in_background("reading output", self._read_parts).result())
+            self._must_read_parts = False
+        with self._lock, suppress(InvalidInputError):  # A full stream takes no item.
+            while self._finished:
+                place = self._finished.pop()
+                if place not in self._begun and self._part(place) in self._earlier_parts:
+                    self._add(_EMPTY, place)
+
+    def _read_parts(self) -> Collection[str]:
+        """Wait while MongoDB is down. A role that may not read output must still run the tasks that write none."""
+        read = partial(self._task.app.outbox.store.output.parts, stream_of(self._run.effect))
+        try:
+            return retry_transient(self._run.runtime.clock, math.inf, read)
+        except AccessDeniedError:
+            return ()
 
     def flush(self) -> None:
         """Wait until the items are stored. A later run skips the code that has written them."""
+        if self._finished:
+            self._clear_finished()
         if self._open is not None:
             flusher, buffer = self._open
             flusher.flush(buffer)

@@ -345,12 +345,37 @@ class Attempt:
         return self._with_result(outcome)
 
     def _call(self, body: Callable[[], Any], hard: timedelta | None, soft: timedelta | None) -> Outcome:
+        """Call the body. Refused output fails a run that would otherwise succeed, wait or be repeated."""
+        request = self.task.request
+        canvas = (request.callbacks, request.chain, request.chord)
+        try:
+            stopped = self._call_with_limits(body, hard, soft)
+        except Exception as error:
+            if self._retry.call is not None or self.postponement(error) or isinstance(error, Reject):
+                self._require_output(canvas)
+            raise
+        if stopped is None:
+            self._steps.output.note_success()
+        self._require_output(canvas)
+        return stopped or self._follow_ons.success()
+
+    def _require_output(self, canvas: tuple[Any, Any, Any]) -> None:
+        """Wait until the output is stored, and raise the error for which it was refused."""
+        self._steps.output.flush_after_body()
+        if refusal := self._steps.output.error:
+            request = self.task.request
+            request.callbacks, request.chain, request.chord = canvas  # Celery must report the failure to them.
+            self._retry.call = None
+            raise refusal
+
+    def _call_with_limits(
+        self, body: Callable[[], Any], hard: timedelta | None, soft: timedelta | None
+    ) -> Outcome | None:
+        """Call the body and its links. Returns the outcome if a step has ended the run."""
         self._state.transaction = current_transaction.get()
         soft_limit = None
         if soft and (hard is None or soft <= hard):
             soft_limit = (soft, SoftTimeLimitExceeded)
-        request = self.task.request
-        canvas = (request.callbacks, request.chain, request.chord)
         try:
             with self.run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
                 if stopped := self._run_body(body):
@@ -372,11 +397,7 @@ class Attempt:
                 raise
         except BotOverstayedError as error:
             raise TimeLimitExceeded(error.limit.total_seconds()) from error
-        self._steps.output.flush_after_body()
-        if refusal := self._steps.output.error:
-            request.callbacks, request.chain, request.chord = canvas  # Celery must report the failure to them.
-            raise refusal
-        return self._follow_ons.success()
+        return None
 
     def _run_body(self, body: Callable[[], Any]) -> Outcome | None:
         """Return the outcome if a step has ended the run, whatever the body then returned or raised."""
@@ -454,7 +475,7 @@ class Attempt:
 
     def write_output(self, data: bytes, step: str) -> None:
         """See `RunOutput.write`."""
-        self._steps.output.write(data, step, self._steps.stretch)
+        self._steps.output.write(data, step)
 
     def check_call(self, what: str, *, has_id: bool) -> None:
         """See `RunSteps.check_call`."""

@@ -44,7 +44,7 @@ class RunSteps:
         self._early_call = ""
         self._started_at = run.now()
         self._is_inside_autoretry = False
-        self.output = RunOutput(task, run, state)
+        self.output = RunOutput(task, run, state, self._section)
         self.log: CheckedStepLog | None = None
         self.final_error: BaseException | None = None
         """The error with which the function has ended, if `autoretry_for` must not retry it."""
@@ -68,13 +68,11 @@ class RunSteps:
                     self.log.note_loose_call(self._early_call)
         return self.log
 
-    def stretch(self) -> int | None:
+    def _section(self) -> int | None:
         """Return how many steps the run has passed, or None while it runs code that another run executes too.
 
-        That is the code before a stored step, and the code that runs while a wait ends the run. Handlers have -1.
+        That is the code before a stored step, and the code that runs while a wait ends the run.
         """
-        if self._state.body_ended:
-            return -1
         log = self.log
         if log is None:
             workflow = self._run.call.workflow

@@ -110,7 +110,12 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
         options[SOLE_MEMBER] = True
     body = Signature(RESUME, (effect.task_id, call_id, is_group), app=task.app, **options)
     positions = positions_after(effect, step.label)
-    with sharing_stream(effect, positions), collected(task.app, broker_queue(effect.queue), follows=True):
+    workflow = run.call.workflow
+    repeats = workflow is not None and any(failed.key == step.key for failed in workflow.set_aside)
+    with (
+        sharing_stream(effect, positions, repeats=repeats),
+        collected(task.app, broker_queue(effect.queue), follows=True),
+    ):
         result = chord(header, body, app=task.app).apply_async()
     children = tuple(dict.fromkeys(_task_ids(result.parent)))
     return replace(step, call_id=call_id, chord_id=result.parent.id, children=children, digests=digests)

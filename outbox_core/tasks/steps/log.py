@@ -135,6 +135,8 @@ class StepLog:
                 raise Suspension(f"step {name!r} did not run, because the task's run had ended")
             if kind in WAITS and not WAITS.isdisjoint(self.in_progress):
                 raise OverlapError(f"step {name!r}: a task waits for one thing at a time; await them in turn")
+            if self.output is not None:
+                self.output.end_section()
             step = self._begin(name, number, kind, arguments)
             self.in_progress.append(kind)
         try:

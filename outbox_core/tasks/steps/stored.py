@@ -331,6 +331,8 @@ class StoredStepLog(StepLog):
         lease_ends: datetime | None = None,
     ) -> None:
         if self.output is not None:
+            if step.value:
+                self.output.note_finished(step.label)
             self.output.flush()
         with self._lock:
             position = self._position_of(step)

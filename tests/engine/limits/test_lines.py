@@ -169,6 +169,22 @@ def test_a_call_that_lacks_its_key_is_moved_although_parking_fails(hourly, caplo
     assert "could not be parked" in caplog.text
 
 
+def test_a_lasting_failure_to_park_raises_an_alarm(hourly, monkeypatch):
+    def fail_to_park():
+        hourly.claim("fetch", store=FaultyStore(hourly.store, Fault("lines.change", When.BEFORE, TransientError)))
+
+    raised = []
+    monkeypatch.setattr(hourly.runtime.meters, "alarm", lambda alarm, _subject, text: raised.append((alarm, text)))
+    hourly.put("fetch", hosts="busy")
+    fail_to_park()
+    assert not raised
+    monkeypatch.setattr("outbox_core.engine.limits.attempt.LASTING_FAILURE_S", 0)
+    fail_to_park()
+    ((alarm, text),) = raised
+    assert alarm == "failing_write"
+    assert "could not be parked" in text
+
+
 def test_the_sweep_gives_a_line_to_parked_calls_without_one(hourly):
     waiting = hourly.put("fetch", hosts="busy")
     hourly.run("fetch")

@@ -28,7 +28,7 @@ def claimed(app, result, tenant="default"):
     own = {"_id": f"{tenant}|#task|{result.id}"}
     claims = effects.find_one(own)["claims"] + 1
     effects.update_one(own, {"$set": {"state": "claimed", "claims": claims, "claim_id": str(claims)}})
-    return Buffer(decode_effect(effects.find_one(own)), str(claims))
+    return Buffer(decode_effect(effects.find_one(own)), str(claims), app.outbox.runtime.meters)
 
 
 def write(app, buffer, number, *, waits=True):
@@ -140,6 +140,24 @@ def test_a_page_that_always_fails_holds_only_its_own_run(app, say, monkeypatch):
         refused.clear()
     write(app, held, 3)
     assert stored(app, bad) == [1, 3]
+
+
+@pytest.mark.parametrize(("lasting_s", "alarms"), [(60, []), (0.01, [("failing_write", "output")])])
+def test_a_lasting_failure_raises_an_alarm(app, flows, say, monkeypatch, lasting_s, alarms):
+    failures = [TransientError("its shard is down")] * 2
+
+    def insert(original, given):
+        if failures:
+            raise failures.pop()
+        return original(given)
+
+    raised = []
+    monkeypatch.setattr("outbox_core.tasks.output.buffers.LASTING_FAILURE_S", lasting_s)
+    monkeypatch.setattr(app.outbox.runtime.meters, "alarm", lambda alarm, subject, _: raised.append((alarm, subject)))
+    intercept(app, monkeypatch, insert)
+    result = say.delay("kept")
+    flows.work()
+    assert (raised, values(app, result)) == (alarms, ["kept"])
 
 
 def test_a_role_without_the_privilege_fails_only_the_tasks_that_write(app, flows, say, monkeypatch):

@@ -4,7 +4,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from celery import chain, group
+from celery import chain, chord, group
 
 from outbox_core import ConfigurationError
 from tests.tasks.output.reading import OPERATOR, shown, values
@@ -118,3 +118,21 @@ def test_a_replacement_in_another_tenant_has_its_own_stream(app, kit, say):
     kit.drain_and_run_all()
     assert values(app, result, tenant="default") == ["ours"]
     assert values(app, result, tenant="beta") == ["theirs"]
+
+
+def test_the_body_of_a_repeated_chord_replaces_the_items_of_the_old_one(app, kit, say):
+    failures = [ValueError()]
+
+    @app.task(name="shop.agent", bind=True)
+    def agent(self):
+        inner = chord([say.si(), say.si()], say.si("inner"))
+        self.step.call("all", chord([inner, say.si()], say.si("body") | say.si("later")))
+        if failures:
+            raise failures.pop()
+
+    result = agent.delay()
+    kit.drain_and_run_all()
+    app.outbox.find_tasks(result.id).change("retry", **OPERATOR, from_start=True)
+    kit.drain_and_run_all()
+    assert values(app, result) == ["inner", "body", "later"] * 2
+    assert shown(app, result) == ["inner", "body", "later"]

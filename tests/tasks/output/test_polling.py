@@ -111,6 +111,24 @@ def test_a_reader_outlasts_transient_errors_but_not_a_refusal(app, work, say, mo
     assert values(app, result) == ["kept"]
 
 
+@pytest.mark.parametrize(("gap_s", "warnings"), [(10, 1), (0, 2)])
+def test_a_waiting_reader_repeats_its_warning(app, work, say, monkeypatch, caplog, gap_s, warnings):
+    original = MongoOutputReads.tasks
+    errors = [TransientError("down")] * 2
+
+    def tasks(reads, task_ids):
+        if errors:
+            raise errors.pop()
+        return original(reads, task_ids)
+
+    result = say.delay("kept")
+    work()
+    monkeypatch.setattr("outbox_core.tasks.output.polling._WARNING_GAP_S", gap_s)
+    monkeypatch.setattr(MongoOutputReads, "tasks", tasks)
+    assert values(app, result) == ["kept"]
+    assert caplog.text.count("output cannot be read") == warnings
+
+
 def test_a_reader_continues_after_its_outbox_is_closed(app, work, say):
     result = say.delay("kept")
     with ThreadPoolExecutor() as pool:

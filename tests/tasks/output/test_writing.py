@@ -9,7 +9,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from outbox_core import Batch, ConfigurationError, DurableTask, EffectNotFoundError, InvalidInputError, OutputPage
 from outbox_core.engine.run.running import time_limits
-from outbox_core.errors import AccessDeniedError, WriteConflictError
+from outbox_core.errors import AccessDeniedError, RetryLater, WriteConflictError
 from outbox_core.testing import OutboxTest
 from tests.tasks.kit_apps import installed_app
 from tests.tasks.output.reading import OPERATOR, pages, shown, values
@@ -313,6 +313,32 @@ def test_a_run_whose_items_were_refused_fails_instead_of_waiting(app, kit, say, 
     assert result.state == "FAILURE"
     assert [task.name for task in app.outbox.find_tasks()] == ["shop.ask"]
     assert "not authorized" in str(result.result)
+
+
+@pytest.mark.parametrize("ending", ["retry", "later", "suspension"])
+def test_a_run_whose_items_were_refused_fails_instead_of_running_again(app, kit, monkeypatch, ending):
+    def deny(_pages):
+        raise AccessDeniedError("not authorized")
+
+    runs = []
+
+    @app.task(name="shop.ask", bind=True)
+    async def ask(self):
+        async def say_late():
+            await asyncio.sleep(0.1)
+            self.output.write("question")
+
+        runs.append(ending)
+        saying = self.step.run("say", say_late)
+        await (asyncio.gather(saying, self.step.sleep("rest", 60)) if ending == "suspension" else saying)
+        if len(runs) == 1:
+            raise self.retry() if ending == "retry" else RetryLater(1)
+
+    monkeypatch.setattr(app.outbox.store.output, "insert", deny)
+    result = ask.delay()
+    kit.run_to_the_end()
+    assert (result.state, len(runs)) == ("FAILURE", 1)
+    assert "not authorized" in app.outbox.task(result.id).task.error
 
 
 @pytest.mark.parametrize("interruption", [None, SoftTimeLimitExceeded()])
