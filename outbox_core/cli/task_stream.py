@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -15,15 +17,17 @@ from outbox_core.cli.task_filter import tenant_option
 from outbox_core.common.terminal import say
 from outbox_core.errors import EffectNotFoundError
 from outbox_core.operations.tasks.lookup import find_task
-from outbox_core.operations.tasks.output_masking import OutputMask
+from outbox_core.operations.tasks.output_masking import CONTEXT_ITEMS, OutputMask
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.output.api import MAX_OFFSET
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterable
 
     from outbox_core.outbox import Outbox
-    from outbox_core.tasks.output.model import OutputItem
+    from outbox_core.tasks.output.model import OutputItem, OutputPage
+
+_LONGEST_WAIT_S = 2
 
 
 @click.command("output")
@@ -45,16 +49,12 @@ def output(*, task_id: str, follow: bool, after: int, tenant: str | None, as_jso
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox, suppress(KeyboardInterrupt):
         task_id, tenant_id = _find_call(outbox, task_id, tenant)
-        mask = OutputMask(outbox.store, task_id, tenant_id)
-        items: Iterable[OutputItem]
+        printer = _Printer(OutputMask(outbox.store, task_id, tenant_id), after, as_json=as_json)
+        start = max(0, after - CONTEXT_ITEMS)
         if follow:
-            items = outbox.output(task_id, after=after, tenant=tenant_id)
+            asyncio.run(_follow(outbox.aoutput(task_id, after=start, tenant=tenant_id), printer))
         else:
-            items = _stored_items(outbox, task_id, after, tenant_id)
-        if as_json:
-            _print_documents(items, mask)
-        else:
-            _print_lines(items, mask)
+            _print_stored(partial(outbox.output_page, task_id, tenant=tenant_id), start, printer)
 
 
 def _find_call(outbox: Outbox, any_id: str, tenant: str | None) -> tuple[str, str]:
@@ -69,32 +69,64 @@ def _find_call(outbox: Outbox, any_id: str, tenant: str | None) -> tuple[str, st
     return task.task_id, task.tenant_id
 
 
-def _stored_items(outbox: Outbox, task_id: str, after: int, tenant_id: str) -> Iterator[OutputItem]:
-    """Yield the items that are stored now, and tell the user if there are none, or if more may follow."""
-    last = after
-    while (page := outbox.output_page(task_id, after=last, tenant=tenant_id)).items:
-        yield from page.items
-        last = page.items[-1].offset
-    if not page.has_ended:
-        say(f"the call has not ended; to wait for more, add --follow --after {last}")
-    elif last == after:
-        say("no output found")
+class _Printer:
+    """Prints the items that follow an offset, as lines of text or of JSON."""
 
+    def __init__(self, mask: OutputMask, after: int, *, as_json: bool) -> None:
+        self.mask = mask
+        self.after = after
+        self._print = self._print_document if as_json else self._print_line
+        self._first_offsets: dict[str, int] = {}
 
-def _print_lines(items: Iterable[OutputItem], mask: OutputMask) -> None:
-    first_offsets: dict[str, int] = {}
-    for item in items:
+    def add(self, item: OutputItem) -> None:
+        self._print_all(self.mask.add(item))
+
+    def flush(self, *, has_ended: bool) -> None:
+        self._print_all(self.mask.flush(has_ended=has_ended))
+
+    def _print_all(self, items: Iterable[OutputItem]) -> None:
+        for item in items:
+            if item.offset > self.after:
+                self._print(item)
+
+    def _print_line(self, item: OutputItem) -> None:
         step = f"[{one_line(item.step)}] " if item.step else ""
-        if item.is_first and item.part in first_offsets:
-            echo(f"{'--':>5} {step}a new attempt replaces what the last one wrote from item {first_offsets[item.part]}")
-        if item.is_first or item.part not in first_offsets:
-            first_offsets[item.part] = item.offset
-        echo(f"{item.offset:>5} {step}{mask.text(item)}")
+        first = self._first_offsets.get(item.part)
+        if item.is_first and first:
+            echo(f"{'--':>5} {step}a new attempt replaces what the last one wrote from item {first}")
+        if item.is_first or not first:
+            self._first_offsets[item.part] = item.offset
+        echo(f"{item.offset:>5} {step}{self.mask.text(item)}")
 
-
-def _print_documents(items: Iterable[OutputItem], mask: OutputMask) -> None:
-    for item in items:
-        value = mask.text(item)
+    def _print_document(self, item: OutputItem) -> None:
+        value = self.mask.text(item)
         with suppress(ValueError):  # A value that is hidden, or in which a number is masked, stays a string.
             value = json.loads(value)
         print_json({**fields_of(item), "value": value})
+
+
+def _print_stored(read_page: Callable[..., OutputPage], start: int, printer: _Printer) -> None:
+    """Print the items that are stored now, and tell the user if there are none, or if more may follow."""
+    last = start
+    while (page := read_page(after=last)).items:
+        for item in page.items:
+            printer.add(item)
+        last = page.items[-1].offset
+    printer.flush(has_ended=page.has_ended)
+    if not page.has_ended:
+        say(f"the call has not ended; to wait for more, add --follow --after {max(last, printer.after)}")
+    elif last <= printer.after:
+        say("no output found")
+
+
+async def _follow(items: AsyncIterator[OutputItem], printer: _Printer) -> None:
+    """Print the items as they arrive. Those that the mask keeps back are printed after `_LONGEST_WAIT_S` anyway."""
+    timer = None
+    async for item in items:
+        was_waiting = printer.mask.is_waiting
+        printer.add(item)
+        if timer and not printer.mask.is_waiting:
+            timer.cancel()
+        if printer.mask.is_waiting and not was_waiting:
+            timer = asyncio.get_running_loop().call_later(_LONGEST_WAIT_S, partial(printer.flush, has_ended=False))
+    printer.flush(has_ended=True)

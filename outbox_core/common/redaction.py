@@ -58,6 +58,8 @@ _LONGEST_TEXT = 50_000
 _KEPT_START = 20_000
 _KEPT_END = 10_000
 _CUT_TOKEN = re.compile(r"(?:Bearer |whsec_)\S{0,16}\Z", re.IGNORECASE)
+_CUT_CREDENTIALS = re.compile(r"""(?<=://)[^\s/?#"'@]{1,400}+\Z""")
+_LONGEST_CUT_TOKEN = len("Bearer ") + 16
 _LONGEST_FRAME = 400
 _SHORTEST_ARGUMENT = 6
 _LONGEST_ARGUMENT = 4_096
@@ -144,6 +146,25 @@ def may_have_secret(text: str, hidden: Iterable[str]) -> bool:
     """Return False if there is nothing to redact. This is quick even for a very long text."""
     folded = text.casefold()
     return any(marker in folded for marker in _MARKERS) or _without_registered(without_values(text, hidden)) != text
+
+
+def start_of_cut_secret(text: str, hidden: Iterable[str]) -> int:
+    """Return where the end of a text may begin a secret that more text would complete, or else the text's length."""
+    token = _CUT_TOKEN.search(text, max(0, len(text) - _LONGEST_CUT_TOKEN))
+    start = token.start() if token and not token[0].endswith(REDACTED) else len(text)
+    for secret in (*hidden, *_known.texts):
+        position = max(0, len(text) - len(secret) + 1)
+        while (position := text.find(secret[0], position, start)) >= 0:
+            if secret.startswith(text[position:]):
+                start = position
+            position += 1
+    return start
+
+
+def start_of_cut_credentials(text: str) -> int:
+    """Return where the end of a text may be a URL's user and password before their `@`, or else the text's length."""
+    found = _CUT_CREDENTIALS.search(text, max(0, text.rfind("://")))
+    return found.start() if found else len(text)
 
 
 def _without_registered(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Turn the last items of a call's output into text, with one block for each step or stretch between steps."""
+"""Turn the last items of a call's output into text, with one block for each step or section between steps."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from outbox_core.operations.tasks.output_masking import OutputMask
+from outbox_core.operations.tasks.output_masking import CONTEXT_ITEMS, OutputMask
 from outbox_core.tasks.display import json_text
+from outbox_core.tasks.output.model import MAX_VALUE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -44,10 +45,14 @@ class ShownOutput:
 
 def read_output(outbox: Outbox, task: StoredTask) -> ShownOutput | None:
     """Return a call's latest output, or None if it has none."""
-    page = outbox.output_page(task.task_id, limit=_MAX_ITEMS, tenant=task.tenant_id)
-    items = _last_that_fit(page.items)
-    if not items:
+    page = outbox.output_page(task.task_id, limit=CONTEXT_ITEMS + _MAX_ITEMS, tenant=task.tenant_id)
+    shown = len(_last_that_fit(page.items[-_MAX_ITEMS:], _MAX_CHARS))
+    if not shown:
         return None
+    mask = OutputMask(outbox.store, task.task_id, task.tenant_id)
+    with_context = _last_that_fit(page.items, _MAX_CHARS + 2 * MAX_VALUE_BYTES)
+    masked = [ready for item in with_context for ready in mask.add(item)] + mask.flush(has_ended=page.has_ended)
+    items = masked[-shown:]
     by_part: dict[str, list[OutputItem]] = {}
     repeated = set()
     for item in items:
@@ -55,18 +60,17 @@ def read_output(outbox: Outbox, task: StoredTask) -> ShownOutput | None:
             del by_part[item.part]
             repeated.add(item.part)
         by_part.setdefault(item.part, []).append(item)
-    mask = OutputMask(outbox.store, task.task_id, task.tenant_id)
     parts = [
         OutputPart(
             task_id=own[0].task_id, step=own[0].step, text="\n".join(_lines(own, mask)), is_repeated=part in repeated
         )
         for part, own in by_part.items()
+        if any(item.value != "" for item in own)  # A retry that writes nothing replaces a part with an empty string.
     ]
     return ShownOutput(parts=parts, earlier=items[0].offset - 1, has_ended=page.has_ended)
 
 
-def _last_that_fit(items: Sequence[OutputItem]) -> Sequence[OutputItem]:
-    room = _MAX_CHARS
+def _last_that_fit(items: Sequence[OutputItem], room: int) -> Sequence[OutputItem]:
     for index in reversed(range(len(items))):
         room -= len(json_text(items[index].value))
         if room < 0:
@@ -75,7 +79,7 @@ def _last_that_fit(items: Sequence[OutputItem]) -> Sequence[OutputItem]:
 
 
 def _lines(items: Sequence[OutputItem], mask: OutputMask) -> Iterator[str]:
-    """Yield other values as JSON, and consecutive strings as one text. A secret may span several of them."""
+    """Yield other values as JSON, and consecutive strings as one text."""
     for is_text, adjacent in groupby(items, key=lambda item: isinstance(item.value, str)):
         own = list(adjacent)
         if not is_text:

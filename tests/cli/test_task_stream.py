@@ -117,6 +117,20 @@ def test_secrets_are_masked_as_in_a_result(shop, options, name, args, sending):
 
 
 @pytest.mark.long_variants
+@pytest.mark.parametrize("options", [(), ("--follow",)])
+def test_a_secret_is_masked_although_it_is_split_between_items(shop, options):
+    tokens = ["it is h", "unt", "er2", "! h", "ow ", "https://t0k", "en@host ", "password", "=a", "bc end h"]
+    shop.call("write", *tokens, kwargs={"token": "hunter2"})
+
+    def values(*more):
+        return [json.loads(line)["value"] for line in shop.run("call", "--json", *options, *more).stdout.splitlines()]
+
+    assert "".join(values()) == "it is ***! how https://***@host password=*** end h"
+    assert len(values()) == len(tokens)
+    assert values("--after=2") == values()[2:]
+
+
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("words", "code"),
     [

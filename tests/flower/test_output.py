@@ -85,6 +85,20 @@ def test_secrets_are_masked_even_if_they_span_tokens(client, documents):
     assert parts(loaded(client, PAGE)) == ['it is ***! redis://***@host\n{"api_key": "***"}']
 
 
+def test_the_start_of_a_secret_is_masked_while_its_rest_may_follow(client, documents):
+    def code(step):
+        write(documents, "it is ", "hun")
+        step.wait_for("go")
+
+    run(documents, code, kwargs={"password": "hunter2"})
+    assert parts(loaded(client, PAGE)) == ["it is ***"]
+
+
+def test_a_secret_is_masked_if_it_begins_before_the_items_that_are_shown(client, documents):
+    run(documents, lambda _: write(documents, "hun", "ter2", *"." * 199), kwargs={"password": "hunter2"})
+    assert parts(loaded(client, PAGE)) == ["***" + "." * 199]
+
+
 def test_each_tenant_has_its_own_output_behind_the_login_and_the_prefix(flower, documents):
     run(documents, lambda _: write(documents, "for acme"), "acme")
     run(documents, lambda _: write(documents, "for globex"), "globex", argsrepr="(private)")

@@ -1,0 +1,103 @@
+"""Mask the secrets that are split between consecutive strings, such as the tokens of a model."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING
+
+from outbox_core.common.redaction import (
+    REDACTED,
+    may_have_secret,
+    redact,
+    redact_value,
+    start_of_cut_credentials,
+    start_of_cut_secret,
+    without_values,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_CONTEXT_CHARS = 5_000
+"""How much of the earlier text is kept, to recognize the rest of a secret. No secret argument is longer."""
+
+_LONGEST_HARMLESS_END = 3
+"""So many letters at the end of a word often begin some secret by chance."""
+
+
+class MaskedText:
+    """Takes the strings of one text in order, and appends each to `ready` once it is known how to mask it.
+
+    A secret's `***` goes into one of its strings. Most strings are ready at once.
+    """
+
+    def __init__(self, secrets: Sequence[str]) -> None:
+        self.ready: deque[str] = deque()
+        self._secrets = secrets
+        self._earlier = ""
+        self._previous = ""
+        self._waiting: list[str] = []
+        self._withheld = 0
+        """The length of the end of `_earlier` that was masked as a precaution. It is repeated if it proves harmless."""
+
+    def add(self, text: str) -> None:
+        """Take the next string. It waits for more if it ends in what may be the start of a secret."""
+        if self._is_new_message(text):  # `password=x` at the end of one message must not mask the start of the next.
+            self.flush(may_continue=False)
+            self._earlier = ""
+        self._previous = text
+        self._waiting.append(text)
+        whole = self._earlier + "".join(self._waiting)
+        safe_end = min(start_of_cut_secret(whole, self._secrets), start_of_cut_credentials(whole))
+        self._pass_on(self._masked(whole), safe_end)
+
+    def flush(self, *, may_continue: bool) -> None:
+        """Make all strings ready. If the text `may_continue`, the start of a secret at its end is masked."""
+        if not self._waiting:
+            return
+        whole = self._earlier + "".join(self._waiting)
+        masked = self._masked(whole)
+        start = start_of_cut_secret(masked, self._secrets)
+        length = len(masked) - start
+        is_inside_word = masked[start - 1 : start].isalnum()
+        if not may_continue or not length or (is_inside_word and length <= _LONGEST_HARMLESS_END):
+            self._pass_on(masked, len(whole))
+            return
+        self._pass_on(masked[:start] + REDACTED, len(whole))
+        self._withheld = length
+
+    def _is_new_message(self, text: str) -> bool:
+        """Return whether a string and the one before it look like messages, and no known secret joins them."""
+        if self._withheld or not (_is_message(self._previous) and _is_message(text)):
+            return False
+        before = self._earlier + "".join(self._waiting)
+        first, second, both = (redact(without_values(one, self._secrets)) for one in (before, text, before + text))
+        return first + second == both and start_of_cut_secret(before + text, self._secrets) >= len(before)
+
+    def _pass_on(self, masked: str, safe_end: int) -> None:
+        """Give each waiting string that ends before `safe_end` its share of the masked text."""
+        text = self._earlier
+        start = min(self._shared_length(text, masked), max(0, len(self._masked(text)) - self._withheld))
+        while self._waiting and len(text) + len(self._waiting[0]) <= safe_end:
+            text += self._waiting.pop(0)
+            end = max(start, self._shared_length(text, masked)) if self._waiting else len(masked)
+            self.ready.append(masked[start:end])
+            self._withheld = 0
+            start = end
+        self._earlier = text[-_CONTEXT_CHARS:]
+
+    def _shared_length(self, beginning: str, masked: str) -> int:
+        """Return how much of the masked text stands for a beginning of the text."""
+        own = self._masked(beginning)
+        if masked.startswith(own):
+            return len(own)
+        return next(index for index, char in enumerate(own) if char != masked[index : index + 1])
+
+    def _masked(self, text: str) -> str:
+        if not may_have_secret(text, self._secrets):
+            return text
+        return str(redact_value(without_values(text, self._secrets)))
+
+
+def _is_message(text: str) -> bool:
+    return " " in text and text == text.strip()
