@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.output.polling import OutputPoller
     from outbox_core.tasks.parameters import KnownParameters
     from outbox_core.tasks.periodic.stored import TaskScheduleStore
-    from outbox_core.tasks.scan import CountsBySubscription, ErrorCount, Stretch, TaskPosition, TaskScan
+    from outbox_core.tasks.scan import CountsBySubscription, ErrorCount, ScanExtent, TaskPosition, TaskScan
 
     IdsByTenant = Mapping[str, Collection[str]]
 
@@ -461,8 +461,11 @@ class Search(Protocol):
         Examines only those that it returns. Returns None until its indexes are built.
         """
 
-    def stretch(self, scan: TaskScan, size: int) -> Stretch:
+    def extent(self, scan: TaskScan, size: int) -> ScanExtent:
         """Return how far the first `size` tasks of a scan reach, so that a caller can bound each command."""
+
+    def has_fewer(self, scan: TaskScan, size: int) -> bool:
+        """Return whether a scan has fewer than `size` tasks to examine. It looks at no more than that."""
 
     def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
         """Return the positions of the matches of a scan that has a tenant or `is_by_name`, in its order.

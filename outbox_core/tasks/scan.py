@@ -106,6 +106,8 @@ class TaskScan:
     """The names whose launches are matches."""
     tags: tuple[str, ...] = ()
     """The entries that a task must all have, from `tag_entries`. The first one is looked up in the index."""
+    by_due_time: bool = False
+    """Whether to find a tag's waiting, or else its scheduled, tasks by their due time. Each read sorts them all."""
     index_pending: bool = False
     """Whether the index that suits it best is not built yet, so that it reads among all tasks."""
 
@@ -162,7 +164,7 @@ class TaskScan:
         return (self.error is not None or self.error_at is not None) and set(self.states) <= set(WITH_ERRORS)
 
 
-class Stretch(NamedTuple):
+class ScanExtent(NamedTuple):
     """The first `size` tasks of a scan, before its filters. `last` is the time of the last one, or None at the end."""
 
     size: int

@@ -93,7 +93,7 @@ def test_a_stopped_erasure_warns_about_tasks(app):
 @pytest.mark.usefixtures("prune")
 def test_an_erasure_warns_if_its_search_for_tasks_stops_early(app, monkeypatch):
     monkeypatch.setattr("outbox_core.operations.tasks.query.SEARCH_S", 0)
-    monkeypatch.setattr("outbox_core.operations.tasks.reading.FIRST_STRETCH", 1)
+    monkeypatch.setattr("outbox_core.operations.tasks.reading.FIRST_READ_SIZE", 1)
     report = app.outbox.find_events(search="absent").erase(by="ann", why="test")
     assert "some tasks may still have this data" in report.warnings[0]
 

@@ -115,7 +115,7 @@ def test_a_tag_leads_to_a_customers_runs(page, documents):
 
 def test_a_search_continues_by_itself_until_it_has_a_page(page, documents, monkeypatch):
     monkeypatch.setattr("outbox_core.operations.tasks.query.SEARCH_S", 0)
-    monkeypatch.setattr("outbox_core.operations.tasks.reading.FIRST_STRETCH", 3)
+    monkeypatch.setattr("outbox_core.operations.tasks.reading.FIRST_READ_SIZE", 3)
     monkeypatch.setattr("outbox_core.flower.listing._SEARCH_S", 0)
     monkeypatch.setattr("outbox_core.flower.listing.ROWS", 2)
     for number in range(20):

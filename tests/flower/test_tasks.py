@@ -178,7 +178,7 @@ def test_a_search_finds_arguments_and_ids(client, send):
 
 def test_a_search_that_stops_early_continues_by_itself_and_then_by_a_link(client, send, monkeypatch, mongo_harness):
     monkeypatch.setattr("outbox_core.operations.tasks.query.SEARCH_S", 0)
-    monkeypatch.setattr("outbox_core.operations.tasks.reading.FIRST_STRETCH", 3)
+    monkeypatch.setattr("outbox_core.operations.tasks.reading.FIRST_READ_SIZE", 3)
     for number in range(5):
         send(f"t{number}", order=number)
         mongo_harness.change(

@@ -1,12 +1,16 @@
 """Selecting tasks by their tags, on both stores."""
 
 from datetime import timedelta
+from functools import partial
+from itertools import cycle, islice
 
 import pytest
 
 from outbox_core import InvalidInputError
 from outbox_core.common.tags import tag_entries
 from outbox_core.operations.tasks.searching import parse_tags
+from outbox_core.stores.codec.tag_indexes import TAG_INDEXES
+from outbox_core.tasks.states import TaskState
 from tests.operations.test_find_tasks import DAY, OPERATOR, ids, outbox, outbox_on, row  # noqa: F401
 from tests.stores.mongo.test_query_plans import profiled
 
@@ -46,6 +50,8 @@ SELECTIONS = [
     ({"tags": {"plan": "pro", "user": "42"}}, ["child", "top"]),
     ({"tags": {"plan": "pro", "user": "42"}, "top": True}, ["top"]),
     ({"tags": USER, "state": "failed"}, ["child"]),
+    ({"tags": USER, "state": "waiting"}, ["acme", "top"]),
+    ({"tags": USER, "state": "succeeded"}, ["free"]),
     ({"tags": USER, "error": "OSError"}, ["child"]),
     ({"tags": USER, "tenant": "acme"}, ["acme"]),
     ({"tags": USER, "name": "shop.bill", "kind": "all"}, ["free"]),
@@ -66,7 +72,8 @@ def test_tags_combine_with_the_other_terms(outbox):  # noqa: F811
 def test_tags_select_the_same_before_their_index_is_built(mongo_harness):
     find = outbox_on(mongo_harness).find_tasks
     mongo_harness.database["trigger_effects"].insert_many(sample_calls(mongo_harness.now()))
-    mongo_harness.database["trigger_effects"].drop_index("by_tag")
+    for index in TAG_INDEXES:
+        mongo_harness.database["trigger_effects"].drop_index(index)
     try:
         for terms, expected in SELECTIONS:
             assert ids(find(**terms)) == expected, terms
@@ -154,7 +161,69 @@ def test_a_page_for_one_tag_reads_under_200_keys(mongo_harness):
     assert keys < 1_300  # The rarer tag is looked up, after a sample of each.
 
 
+def fields_by_state(now):
+    later = {"not_before": now + DAY}
+    return {
+        "waiting": [{}, {"state": "blocked", **later}],
+        "scheduled": [later],
+        "running": [{"state": "claimed", "claim_id": "c", "claimed_by": "w", "claimed_at": now, **later}],
+        "retrying": [{"attempts": 1}, {"retries": 2, **later}, {"attempts": 1, "retries": 1}],
+        "suspended": [{"waits_for": "wait_for:ok", **later}, {"waits_for": "sleep:nap", "retries": 1}],
+        "paused": [{"state": "paused"}],
+        "failed": [FAILED],
+        "succeeded": [{**DONE, "outcome": outcome} for outcome in ("delivered", "ignored", "replaced", "relayed")],
+        "raised": [{**DONE, "outcome": "raised"}],
+        "cancelled": [{**DONE, "outcome": outcome} for outcome in ("cancelled", "revoked", "expired", "discarded")],
+    }
+
+
+@pytest.mark.parametrize("state", TaskState)
+def test_a_page_for_one_tag_reads_under_200_keys_whether_its_state_is_rare_or_common(mongo_harness, state):
+    now = mongo_harness.now()
+    fields = fields_by_state(now)
+    own = fields.pop(state)
+    fields.pop("running", None)
+    others = [one for kinds in fields.values() for one in kinds]
+    # Only the clock tells waiting from scheduled, and the running calls are told by reading all claims.
+    rare, common = {"waiting": (52, 300), "scheduled": (52, 300), "running": (5, 55)}.get(state, (120, 300))
+    cases = {"rare": (own, rare, 110 * len(others)), "common": (own, common, len(others))}
+    if len(own) > 1:
+        cases |= {f"only-{number}-": ([kind], common, 0) for number, kind in enumerate(own)}
+    calls = []
+    for tag, (kinds, matching, other) in cases.items():
+        oldest_first = [*islice(cycle(kinds), matching), *islice(cycle(others), other)]
+        for number, kind in enumerate(oldest_first):
+            changed = now - DAY + timedelta(seconds=number)
+            calls.append(row(now, f"{tag}{number}", **given(case=tag), **kind, updated_at=changed))
+    mongo_harness.database["trigger_effects"].insert_many(calls)
+    for tag, (_, matching, _) in cases.items():
+        query = outbox_on(mongo_harness).find_tasks(tags={"case": tag}, state=state, top=tag == "rare")
+        first, keys = keys_read(mongo_harness, query.page)
+        second, later_keys = keys_read(mongo_harness, partial(query.page, after=first.next_after))
+        newest_first = [f"{tag}{number}" for number in reversed(range(matching))]
+        assert [task.task_id for task in first.tasks] == newest_first[:50]
+        assert not first.next_after or [task.task_id for task in second.tasks] == newest_first[50:100]
+        assert max(keys, later_keys) < 200, tag
+
+
+def test_a_page_for_one_tag_does_not_read_the_claims_of_other_tags(mongo_harness):
+    now = mongo_harness.now()
+    (running,) = fields_by_state(now)["running"]
+    calls = [row(now, number, **given(user="7"), **running) for number in range(250)]
+    mongo_harness.database["trigger_effects"].insert_many([*calls, row(now, "own", **given(user="42"))])
+    page, keys = keys_read(mongo_harness, outbox_on(mongo_harness).find_tasks(tags=USER).page)
+    assert ids(page.tasks) == ["own"]
+    assert keys < 200
+
+
+def test_each_state_selects_its_tagged_tasks(harness, outbox):  # noqa: F811
+    for state, kinds in fields_by_state(harness.now()).items():
+        for number, kind in enumerate(kinds):
+            harness.put_raw("trigger_effects", row(harness.now(), f"{state}{number}", **given(user="42"), **kind))
+        assert ids(outbox.find_tasks(tags=USER, state=state)) == [f"{state}{number}" for number in range(len(kinds))]
+
+
 def test_an_untagged_call_has_no_key_in_the_index_of_tags(mongo_harness):
     effects = mongo_harness.database["trigger_effects"]
     effects.insert_many([row(mongo_harness.now(), "untagged"), row(mongo_harness.now(), "tagged", **given(user="42"))])
-    assert [one["event_id"] for one in effects.find({}, hint="by_tag")] == ["tagged"]
+    assert {one["event_id"] for index in TAG_INDEXES for one in effects.find({}, hint=index)} == {"tagged"}

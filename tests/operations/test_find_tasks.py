@@ -73,7 +73,7 @@ def test_the_filter_of_each_state_agrees_with_the_state_that_is_shown(outbox):
 
 @pytest.mark.parametrize("seconds", [0, 60])
 def test_pages_have_every_match_once_and_the_latest_change_first(harness, outbox, put, monkeypatch, seconds):
-    monkeypatch.setattr(reading, "FIRST_STRETCH", 3)
+    monkeypatch.setattr(reading, "FIRST_READ_SIZE", 3)
     monkeypatch.setattr(query, "SEARCH_S", seconds)
     start = harness.now() - DAY
     times = [start + timedelta(milliseconds=number // 3) for number in range(40)]
@@ -109,7 +109,7 @@ def test_pages_have_every_match_once_and_the_latest_change_first(harness, outbox
 
 
 def test_a_search_that_stops_early_says_how_far_it_looked(harness, outbox, put, monkeypatch):
-    monkeypatch.setattr(reading, "FIRST_STRETCH", 5)
+    monkeypatch.setattr(reading, "FIRST_READ_SIZE", 5)
     monkeypatch.setattr(query, "SEARCH_S", 0)
     start = harness.now() - DAY
     for number in range(8):

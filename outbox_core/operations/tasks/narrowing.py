@@ -7,7 +7,8 @@ from datetime import timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.tasks.scan import TaskPosition
+from outbox_core.tasks.scan import TaskPosition, TaskScan
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -15,13 +16,15 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Search
-    from outbox_core.tasks.scan import TaskScan
 
 _SIZES = (60, 1_000, 10_000)
 """Both ways to find the tasks are tried with these numbers of index keys, until one reaches its end."""
 
 _TAG_SAMPLE = 1_000
 """The index keys that are read for each of several tags, to find the rarest."""
+
+_FEW_BY_DUE_TIME = 55
+"""A page sorts a tag's waiting or scheduled tasks if they are fewer than this."""
 
 _RECENT = timedelta(seconds=10)
 """A task that changes while the candidates are read can be missed, so a change still scans the latest ones."""
@@ -52,7 +55,7 @@ def narrow(search: Search, scan: TaskScan, most: int) -> Narrowed | None:
         scan = replace(scan, until=recent)
         after = TaskPosition(recent)
     for size in _SIZES:
-        if size > most or search.stretch(scan, size).last is None:
+        if size > most or search.extent(scan, size).last is None:
             break
         candidates = search.candidates(scan, size)
         if candidates is not None:
@@ -64,10 +67,30 @@ def with_rarest_tag_first(search: Search, scan: TaskScan) -> TaskScan:
     """Return the scan with its tags in the order in which they are cheapest to look up."""
 
     def frequency(entry: str) -> tuple[int, datetime]:
-        size, oldest = search.stretch(replace(scan, tags=(entry,)), _TAG_SAMPLE)
+        size, oldest = search.extent(replace(scan, tags=(entry,)), _TAG_SAMPLE)
         return size, oldest or scan.now
 
     return replace(scan, tags=tuple(sorted(scan.tags, key=frequency))) if len(scan.tags) > 1 else scan
+
+
+def by_due_time_if_few(search: Search, scan: TaskScan) -> TaskScan:
+    """Return the scan, changed to look up a tag's waiting or scheduled tasks by their due time if they are few.
+
+    A scheduled task becomes a waiting one without a write, so no index has either kind alone in the order of a list.
+    """
+    if not scan.tags or scan.states not in {(TaskState.WAITING,), (TaskState.SCHEDULED,)}:
+        return scan
+    by_due_time = replace(scan, by_due_time=True)
+    at_any_time = replace(by_due_time, since=None, until=None, after=None)
+    return by_due_time if search.has_fewer(at_any_time, _FEW_BY_DUE_TIME) else scan
+
+
+def started_among(search: Search, scan: TaskScan) -> frozenset[str] | None:
+    """Return a scan's `started`. That takes the claims of all workers, so it is skipped if its tag has none."""
+    if TaskState.RUNNING not in scan.states and TaskState.WAITING not in scan.states:
+        return None
+    claimed = TaskScan(now=scan.now, states=(TaskState.RUNNING,), tags=scan.tags)
+    return frozenset() if scan.tags and search.has_fewer(claimed, 1) else search.started(scan.now)
 
 
 def first_tasks(search: Search, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:

@@ -41,7 +41,7 @@ from outbox_core.operations.tasks.data import DataChanger, require_queue
 from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import TaskPage, stored_task
-from outbox_core.operations.tasks.narrowing import with_rarest_tag_first
+from outbox_core.operations.tasks.narrowing import started_among, with_rarest_tag_first
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.operations.tasks.reading import MILLISECOND, SEARCHED_ROWS, TaskReader
 from outbox_core.operations.tasks.selecting import (
@@ -165,10 +165,8 @@ class TaskQuery:
 
     def _scan_now(self) -> TaskScan:
         now = self._store.maintenance.now()
-        has_claimed = TaskState.RUNNING in self._scan.states or TaskState.WAITING in self._scan.states
-        started = self._store.search.started(now) if has_claimed else None
-        scan = replace(self._scan, now=now, started=started, subscribed=self._subscribed())
-        return with_rarest_tag_first(self._store.search, scan)
+        scan = with_rarest_tag_first(self._store.search, replace(self._scan, now=now, subscribed=self._subscribed()))
+        return replace(scan, started=started_among(self._store.search, scan))
 
     def change(  # noqa: PLR0911, PLR0913 - one return for each kind of action; as DeadLetters.replay
         self,

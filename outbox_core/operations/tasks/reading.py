@@ -13,7 +13,7 @@ from outbox_core.engine.model.states import LIVE, State
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments, with_calls
-from outbox_core.operations.tasks.narrowing import narrow
+from outbox_core.operations.tasks.narrowing import by_due_time_if_few, narrow
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState, task_state
 
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
 
 
-FIRST_STRETCH = 1_000
-MAX_STRETCH = 10_000
+FIRST_READ_SIZE = 1_000
+MAX_READ_SIZE = 10_000
 """Tasks that one command examines."""
 
 _T = TypeVar("_T")
@@ -66,13 +66,13 @@ class TaskReader:
         if scan.is_by_error and scan.error:
             return self.store.search.count_tasks(scan)
         count = 0
-        if narrowed := narrow(self.store.search, scan, MAX_STRETCH):
+        if narrowed := narrow(self.store.search, scan, MAX_READ_SIZE):
             count = len(narrowed.candidates)
             if narrowed.after is None:
                 return count
             scan = replace(scan, after=narrowed.after)
         while scan.states:
-            size, last = self.store.search.stretch(scan, MAX_STRETCH)
+            size, last = self.store.search.extent(scan, MAX_READ_SIZE)
             count += self.store.search.count_tasks(_ending_at(scan, last))
             note_scanned(size, "tasks", last)
             if last is None:
@@ -96,7 +96,7 @@ class TaskReader:
             return with_retries(self.runtime, partial(read, *args)) if to_end else read(*args)
 
         search = self.store.search
-        most = MAX_STRETCH if to_end else FIRST_STRETCH
+        most = MAX_READ_SIZE if to_end else FIRST_READ_SIZE
         if not self.ids and (narrowed := call(narrow, search, scan, most)):
             for batch, after in narrowed.batches(limit):
                 rows = call(search.tasks, batch, limit)
@@ -104,26 +104,27 @@ class TaskReader:
             if narrowed.after is None:
                 return
             scan = replace(scan, after=narrowed.after)
+        scan = call(by_due_time_if_few, search, scan)
         # Nearly all tasks in the index of a tag match, so little more than a page of it is examined at first.
-        size = limit + limit // 2 if scan.tags else FIRST_STRETCH
+        size = limit + limit // 2 if scan.tags else FIRST_READ_SIZE
         while scan.states:
             read = call(self._by_id, scan) if self.ids else call(self._read, scan, size, limit)
             yield read
             if read.after is None:
                 return
             scan = replace(scan, after=read.after)
-            size = size if read.after.effect_id else min(4 * size, MAX_STRETCH)
+            size = size if read.after.effect_id else min(4 * size, MAX_READ_SIZE)
 
     def _read(self, scan: TaskScan, size: int, limit: int) -> Read:
         """Examine the next `size` tasks, or stop at the last match that was asked for."""
         search = self.store.search
         most = max(limit, SEARCHED_ROWS) if self.search else limit
-        stretch = search.stretch(scan, size)
-        rows = search.tasks(_ending_at(scan, stretch.last), most)
+        extent = search.extent(scan, size)
+        rows = search.tasks(_ending_at(scan, extent.last), most)
         found = self._matching(rows)
         if len(rows) == most:
             return Read(found, len(rows), TaskPosition.of(rows[-1]))
-        return Read(found, stretch.size, None if stretch.last is None else TaskPosition(stretch.last))
+        return Read(found, extent.size, None if extent.last is None else TaskPosition(extent.last))
 
     def _matching(self, rows: Sequence[StoredEffect]) -> list[StoredEffect]:
         """Apply the search, and leave out each match whose call is among the rows."""

@@ -18,6 +18,7 @@ from outbox_core.engine.workflows.paths import OPEN_WAIT, split_label
 from outbox_core.engine.workflows.paths_codec import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
 from outbox_core.engine.workflows.steps import StepKind, wait_target
 from outbox_core.stores.codec.base import prefix_range
+from outbox_core.stores.codec.tag_indexes import TAG_INDEXES, tag_index, within_tag_index
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE
 from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState
 
@@ -47,16 +48,19 @@ def scan_range(scan: TaskScan) -> dict[str, Any]:
     if TASK not in scan.kinds:  # Finding only the rarer kind could take the whole index.
         return {**_range(scan), "kind": {"$in": [LAUNCH, PROJECTION]}}
     index = scan_index(scan)
-    if index == "by_tag":
-        return {**_range(scan), TAGS: scan.tags[0]}
+    if index in TAG_INDEXES:
+        return _within_index({**_range(scan), TAGS: scan.tags[0]}, scan)
     if index == "done_by_name":
         return {**_range(scan), "bot_id": scan.name}
-    return _in_workflows(_range(scan)) if index == "tasks_in_workflows" else _range(scan)
+    return _within_index(_range(scan), scan)
 
 
-def _in_workflows(query: dict[str, Any]) -> dict[str, Any]:
-    """MongoDB searches the partial index only if the alternatives are at the top. Otherwise it reads all of it."""
-    return {"$or": [{**query, field: {"$exists": True}} for field in _WORKFLOW_FIELDS]}
+def _within_index(query: dict[str, Any], scan: TaskScan) -> dict[str, Any]:
+    """MongoDB searches a partial index only if its alternatives are at the top. Otherwise it reads all of it."""
+    index = scan_index(scan)
+    if index == "tasks_in_workflows":
+        return {"$or": [{**query, field: {"$exists": True}} for field in _WORKFLOW_FIELDS]}
+    return within_tag_index(query, scan) if index in TAG_INDEXES else query
 
 
 def _range(scan: TaskScan) -> dict[str, Any]:
@@ -87,7 +91,7 @@ def scan_index(scan: TaskScan, *, by_error: bool = False) -> str:
     if by_error or (scan.is_by_error and scan.error):
         return f"{name}_by_error"
     if scan.tags and not scan.index_pending:
-        return "by_tag"
+        return tag_index(scan)
     if scan.is_done_by_name and not scan.index_pending:
         return "done_by_name"
     return "tasks_in_workflows" if scan.workflows else name
@@ -192,7 +196,7 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
         query["not_before"] = {"$gt": scan.now}
     if excluded:
         query["$nor"] = excluded
-    return _in_workflows(query) if scan_index(scan) == "tasks_in_workflows" else query
+    return _within_index(query, scan)
 
 
 def _in_other_steps(scan: TaskScan) -> list[dict[str, Any]]:

@@ -34,10 +34,12 @@ from outbox_core.engine.model.workers import WORKER_TTL
 from outbox_core.engine.store.sweep_codec import MAY_NEED_UNDO, UNDO_CHECKED
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
+from outbox_core.stores.codec.tag_indexes import BY_TAG, DUE_BY_TAG, STATES_BY_INDEX, tagged_in
 from outbox_core.stores.mongo.errors import REFUSALS, translated
 from outbox_core.stores.mongo.features import require_fit, required_features
 from outbox_core.stores.mongo.index_builds import read_indexes
 from outbox_core.stores.mongo.schema_changes import SchemaChanges
+from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.metrics import ACTIVITY_TTL
 
 if TYPE_CHECKING:
@@ -705,18 +707,23 @@ _KEYS = (
     ),
 )
 
+_TAG_KEYS = (TAGS, "state", "updated_at", "_id", "bot_id", "kind")
 _TAGS = (
     Collection(
         name="trigger_effects",
         indexes=(
             # The calls with a tag, in the order of the index `tasks`. Calls without tags are not in it.
-            _index(
-                "by_tag",
-                *(TAGS, "state", "updated_at", "_id", "bot_id", "kind"),
-                partialFilterExpression={TAGS: {"$exists": True}},
+            _index(BY_TAG, *_TAG_KEYS, partialFilterExpression={TAGS: {"$exists": True}}),
+            # The same calls, divided so that a rare state is not looked for among the calls of a common one.
+            *(
+                _index(name, *_TAG_KEYS, partialFilterExpression=tagged_in(*states))
+                for name, states in STATES_BY_INDEX.items()
             ),
+            _index(DUE_BY_TAG, TAGS, "state", "not_before", partialFilterExpression=tagged_in(TaskState.WAITING)),
         ),
     ),
+    # The ended chords whose bodies hold tags, which must not outlast the chords' tasks.
+    Collection(name="chords", indexes=(_index("review", "review_at", sparse=True),)),
 )
 
 _OUTPUT = (

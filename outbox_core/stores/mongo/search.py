@@ -33,7 +33,7 @@ from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import COUNT_S, STATE_INDEX
 from outbox_core.stores.mongo.launches import read_recent_launches
 from outbox_core.stores.mongo.matches import MongoMatches
-from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, Stretch, TaskPosition
+from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, ScanExtent, TaskPosition
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -72,19 +72,25 @@ class MongoSearch:
     ) -> Sequence[tuple[StoredEffect, RunRecord | None]] | None:
         return read_recent_launches(self._database, sub_id, tenant_id, limit)
 
-    def stretch(self, scan: TaskScan, size: int) -> Stretch:
-        found = [_with_best_index(part, partial(self._stretch, size=size)) for part in scan.parts()]
+    def extent(self, scan: TaskScan, size: int) -> ScanExtent:
+        found = [_with_best_index(part, partial(self._extent, size=size)) for part in scan.parts()]
         if ends := [one.last for one in found if one.last]:
-            return Stretch(size, min(ends) if scan.oldest_first else max(ends))
-        return Stretch(sum(one.size for one in found), None)
+            return ScanExtent(size, min(ends) if scan.oldest_first else max(ends))
+        return ScanExtent(sum(one.size for one in found), None)
 
-    def _stretch(self, scan: TaskScan, size: int) -> Stretch:
+    def _extent(self, scan: TaskScan, size: int) -> ScanExtent:
         keys: list[dict[str, Any]] = [{"$match": scan_range(scan)}, {"$sort": dict(scan_order(scan))}, {"$limit": size}]
         last = {"$max" if scan.oldest_first else "$min": "$updated_at"}
         group = {"$group": {"_id": None, "size": {"$sum": 1}, "last": last}}
         for found in self._database[EFFECTS].aggregate([*keys, group], hint=scan_index(scan)):
-            return Stretch(found["size"], found["last"] if found["size"] == size else None)
-        return Stretch(0, None)
+            return ScanExtent(found["size"], found["last"] if found["size"] == size else None)
+        return ScanExtent(0, None)
+
+    def has_fewer(self, scan: TaskScan, size: int) -> bool:
+        def count(part: TaskScan) -> int:
+            return self._database[EFFECTS].count_documents(scan_range(part), hint=scan_index(part), limit=size)
+
+        return sum(_with_best_index(part, count) for part in scan.parts()) < size
 
     def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
         with UnlessIndexIsPending():

@@ -20,6 +20,7 @@ from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.engine.workflows.chords import CHECK
 from outbox_core.events.store import JOURNAL_ITEMS
 from outbox_core.events.subscribing import add_subscription
+from outbox_core.stores.codec.tag_indexes import TAG_INDEXES
 from outbox_core.stores.mongo import schema
 from outbox_core.stores.mongo.client import connect
 from outbox_core.stores.mongo.schema import STEPS, apply_steps, pending_steps
@@ -164,7 +165,7 @@ def test_indexes_of_active_work_exclude_finished_work(databases: Databases) -> N
     assert keys["trigger_effects"] == {
         "named": 0,
         "keyed": 0,
-        "by_tag": 0,
+        **dict.fromkeys(TAG_INDEXES, 0),
         "done_by_name": 0,
         "parked": 0,
         "built_in": 0,
