@@ -170,10 +170,11 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
         print_json(counts)
         return
     if not has_events:
-        echo(f"{counted(counts['effects'], 'task')} held")
+        echo(f"{counted(counts['effects'], 'task')} held for review after the restore")
         echo(f"review them with: outbox tasks list --error {RESTORED}")
         return
-    echo("calls held: {effects}; counters raised: {counters}; consumers to reconcile: {consumers}".format(**counts))
+    echo(f"calls held for review after the restore: {counts['effects']}")
+    echo("counters raised: {counters}; consumers to reconcile: {consumers}".format(**counts))
     echo(f"review them with: outbox tasks list --kind all --error {RESTORED}")
 
 

@@ -23,6 +23,7 @@ from outbox_core.cli.changing import (
 from outbox_core.cli.opening import load_tasks, opened
 from outbox_core.cli.options import json_option, options_text, page_options, require_why, stacked
 from outbox_core.cli.output import counted, echo, fields_of, instant_text, print_fields, print_json, print_table
+from outbox_core.cli.paging import event_page
 from outbox_core.common.redaction import redact
 from outbox_core.common.terminal import Exit, say
 from outbox_core.errors import InvalidInputError
@@ -70,7 +71,7 @@ def events(ctx: click.Context, *, as_json: bool) -> None:
 def list_command(*, after: str, limit: int, as_json: bool, **terms: str | None) -> None:
     """List events and what they started, newest first.
 
-    A search stops within a second, says how far it has read, and prints the command that continues it.
+    A search continues until it has a page. After Ctrl-C, it prints what it has found and the command that continues it.
 
     \b
     JSON: {"events": [{"type", "subject", "data", "status", "started":
@@ -81,7 +82,7 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: str | None) 
       "stopped_early": BOOL}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        page = outbox.find_events(**terms).page(after=after, limit=limit)
+        page = event_page(outbox.find_events(**terms), after, limit, hidden=as_json)
         backlog = outbox.relay_backlog()
     if backlog and (backlog.rows or backlog.error):
         say(f"events from SQL transactions are listed once a worker has relayed them; {backlog_text(backlog)}")

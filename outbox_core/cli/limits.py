@@ -151,9 +151,9 @@ def _print_summary(limit: LimitStatus) -> None:
         "allows": setting.text,
         "in the code": setting.override and limit.in_code,
         "overridden": _override_text(setting),
-        "held": _hold_text(setting),
-        "held tenants": limit.held_tenants,
-        "held keys": limit.held_keys,
+        "limit held": _hold_text(setting),
+        "limit held for tenants": limit.held_tenants,
+        "limit held for keys": limit.held_keys,
         "debt": setting.debt and f"{setting.debt_text} beyond the burst; `reset` forgives it",
         "next start": setting.next_start_at,
         "started": limit.started_text,
@@ -174,7 +174,7 @@ def _print_use(limit: LimitStatus) -> None:
 
 
 def _print_controlled(limit: LimitStatus) -> None:
-    columns = ("allows", "overridden", "held")
+    columns = ("allows", "overridden", "limit held")
     if limit.tenants:
         echo("")
         print_table(("tenant", *columns), ((one.tenant_id, *_cells(one)) for one in limit.tenants), folds=columns)
@@ -271,7 +271,7 @@ def _print_change(limit: LimitStatus, *, changed: bool, as_json: bool) -> None:
     whose = f" for {setting.whose}" if setting.whose else ""
     parts = [f"{limit.name}{whose} is {'now' if changed else 'unchanged:'} {setting.text}"]
     if setting.held_until:
-        parts.append(f"it is held {_hold_text(setting)}")
+        parts.append(f"the limit is held {_hold_text(setting)}")
     if setting.debt:
         parts.append(f"it has a debt of {setting.debt_text}, and waits until {instant_text(setting.next_start_at)}")
     not_own = (None, setting.override)

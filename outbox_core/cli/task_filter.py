@@ -39,7 +39,12 @@ common_filter_options = stacked(
         callback=_none_unless_given,
         help="A tag of the call, such as user=42. Repeat it to require several.",
     ),
-    click.option("--top", is_flag=True, callback=_none_unless_given, help="Leave out calls that inherited the tags."),
+    click.option(
+        "--top",
+        is_flag=True,
+        callback=_none_unless_given,
+        help="With --tag: only the calls that were given the tag, not the tasks that those started.",
+    ),
     click.option("--queue", metavar="QUEUE", help="The queue's name."),
     click.option("--since", metavar="TIME", help="Called, run or changed since: ISO 8601, or an age such as 2h."),
     click.option("--error", metavar="CLASS", help="The exception of a failed or retrying task, such as KeyError."),

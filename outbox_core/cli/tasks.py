@@ -13,6 +13,7 @@ import click
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, options_text, page_options, parse_time
 from outbox_core.cli.output import echo, print_json, relay_fields
+from outbox_core.cli.paging import task_page
 from outbox_core.cli.signal import signal
 from outbox_core.cli.task_changes import change_commands
 from outbox_core.cli.task_check import check
@@ -23,7 +24,6 @@ from outbox_core.cli.task_filter import (
     report_unrelayed,
     tenant_option,
 )
-from outbox_core.cli.task_listing import fill_page
 from outbox_core.cli.task_output import print_detail, print_errors, print_summary, print_tasks, print_workflow
 from outbox_core.cli.task_pauses import pause, pause_text, paused, resume, task_pauses
 from outbox_core.cli.task_stream import output
@@ -132,7 +132,7 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
     """  # noqa: D301 - click's no-wrap marker
     filters = TaskFilter(**terms)
     with opened() as outbox:
-        page = fill_page(filters.query(outbox), after, limit, hidden=as_json)
+        page = task_page(filters.query(outbox), after, limit, hidden=as_json)
         found_none = not page.tasks and not page.stopped_early
         if found_none:
             filters.report_unknown(outbox)
@@ -151,7 +151,7 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
 
 def _say_what_follows(page: TaskPage, filters: TaskFilter, limit: int) -> None:
     if any(task.held_at for task in page.tasks):
-        say("`outbox tasks show ID` says how to continue a held workflow")
+        say("`outbox tasks show ID` says how to continue a task that is held because its workflow has changed")
     if not page.next_after:
         if not page.tasks:
             say("no tasks found")

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import textwrap
-from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.terminal import printable
+from outbox_core.operations.tasks.workflow.turns import by_turn
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -35,25 +35,15 @@ def workflow_lines(view: WorkflowView, asked_id: str) -> list[str]:
 
 def _with_turns_folded(nodes: Sequence[Node], asked_id: str) -> list[Node]:
     """Replace the calls of each turn of a loop by one node, if they have all succeeded and none was asked for."""
-    first_calls: dict[str, Node] = {}  # For each node in a loop, the first call of its outermost turn.
-    turns: defaultdict[str, list[Node]] = defaultdict(list)
-    first = None
+    turns: dict[str, tuple[str, int] | None] = {}  # The caller and the number of each node's outermost turn.
     for node in nodes:
-        if node.parent in first_calls:
-            first_calls[node.id] = first_calls[node.parent]
-        elif node.turn:
-            if first is None or (first.parent, first.turn) != (node.parent, node.turn):
-                first = node
-            first_calls[node.id] = first
-        if node.id in first_calls:
-            turns[first_calls[node.id].id].append(node)
-    shown = {node.id: node for node in nodes}
-    for turn in turns.values():
-        if all(node.state == TaskState.SUCCEEDED and node.id != asked_id for node in turn):
-            shown[turn[0].id] = _turn_node(turn)
-            for node in turn[1:]:
-                del shown[node.id]
-    return list(shown.values())
+        own_turn = (node.parent, node.turn) if node.turn else None
+        turns[node.id] = turns.get(node.parent) or own_turn
+    shown: list[Node] = []
+    for turn, own in by_turn(nodes, [turns[node.id] for node in nodes]):
+        is_folded = turn and all(node.state == TaskState.SUCCEEDED and node.id != asked_id for node in own)
+        shown += [_turn_node(own)] if is_folded else own
+    return shown
 
 
 def _turn_node(turn: Sequence[Node]) -> Node:

@@ -131,6 +131,11 @@ def badge(state: object) -> str:
     return f"badge text-bg-{_COLORS.get(str(state), 'secondary')}"
 
 
+def state_text(state: object) -> str:
+    """Return the label of a state in a workflow's tree. Limits and endpoints can be "held" too, so that says why."""
+    return "held: workflow changed" if state == "held" else str(state)
+
+
 def terms(subscription: Subscription) -> str:
     """Summarize which events a subscription matches."""
     given = {**asdict(subscription.match), "repo": [subscription.repo] * bool(subscription.repo)}

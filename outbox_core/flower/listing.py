@@ -10,18 +10,17 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from outbox_core.flower.base import ROWS
+from outbox_core.operations.paging import read_until_full
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from outbox_core.flower.base import Page
-    from outbox_core.operations.tasks.model import TaskPage
-    from outbox_core.operations.tasks.workflow.listing import WorkflowPage
+    from outbox_core.operations.paging import PageT
 
 _SEARCH_S = 1.5
 
 _Row = TypeVar("_Row")
-_Read = TypeVar("_Read", "TaskPage", "WorkflowPage")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,26 +40,18 @@ class Listing(Generic[_Row]):
 
 
 def read_listing(
-    page: Page, read: Callable[..., _Read], rows_of: Callable[[_Read], Mapping[str, _Row]]
+    page: Page, read: Callable[..., PageT], rows_of: Callable[[PageT], Mapping[str, _Row]]
 ) -> Listing[_Row]:
     """Call `read` with `after` and `limit` until the page is full, the list has ended or the time is up."""
     deadline = time.monotonic() + _SEARCH_S
     earlier = min(max(page.number("shown", 0), 0), ROWS - 1)
-    looked = page.number("looked", 0)
-    after = page.given("after")
-    rows: dict[str, _Row] = {}
-    is_costly = False
-    while True:
-        part = read(after=after, limit=ROWS - earlier - len(rows))
-        for key, row in rows_of(part).items():
-            rows.setdefault(key, row)
-        after = part.next_after
-        looked += part.looked
-        shown = earlier + len(rows)
-        stopped_early = part.stopped_early and shown < ROWS
-        is_costly = is_costly or stopped_early
-        if not stopped_early or time.monotonic() >= deadline:
-            break
+    reads = read_until_full(read, rows_of, after=page.given("after"), limit=ROWS - earlier)
+    filled = next(one for one in reads if not one.stopped_early or time.monotonic() >= deadline)
     return Listing(
-        rows=rows, next_after=after, shown=shown, looked=looked, stopped_early=stopped_early, is_costly=is_costly
+        rows=filled.rows,
+        next_after=filled.last.next_after,
+        shown=earlier + len(filled.rows),
+        looked=page.number("looked", 0) + filled.looked,
+        stopped_early=filled.stopped_early,
+        is_costly=filled.stopped_early or filled.reads > 1,
     )

@@ -19,6 +19,7 @@ from outbox_core.flower.output_parts import read_output
 from outbox_core.flower.tag_filter import tags_in
 from outbox_core.flower.workflow_pages import folded_workflow, tree_variables
 from outbox_core.operations.explain.obstacles import Fault
+from outbox_core.operations.paging import tasks_by_key
 from outbox_core.operations.relay import backlog_notice, needs_attention, unknown_task_hint
 from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.tasks.display import similar_names
@@ -150,7 +151,7 @@ class TasksPage(_TaskViewPage):
     def _variables(self) -> dict[str, Any]:
         filters = self.filters(*TASK_FILTERS)
         query = self.find_tasks({"kind": self.listed_kind, **filters})
-        listing = read_listing(self, query.page, lambda page: {task.effect_id: task for task in page.tasks})
+        listing = read_listing(self, query.page, tasks_by_key)
         tasks = listing.rows.values()
         is_empty = not listing.shown
         search = self.given("search")

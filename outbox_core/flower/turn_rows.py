@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass
-from itertools import groupby
-from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.workflows.paths import split_label
 from outbox_core.flower.step_rows import Step
-from outbox_core.operations.tasks.workflow.turns import name_pattern, turn_numbers
+from outbox_core.operations.tasks.workflow.turns import by_turn, name_pattern, turn_numbers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -62,8 +60,7 @@ def with_turns(steps: Sequence[Step], *, is_running: bool) -> list[Step | Turn]:
     """Return the steps, with those of a loop replaced by its turns."""
     numbers = turn_numbers([step.label for step in steps])
     parts: list[Step | Turn] = []
-    for number, numbered in groupby(zip(numbers, steps, strict=True), key=itemgetter(0)):
-        own = [step for _number, step in numbered]
+    for number, own in by_turn(steps, numbers):
         is_current = is_running and own[-1] is steps[-1]
         parts += [Turn(number=number, steps=own, is_running=is_current)] if number else own
     return parts

@@ -1,6 +1,7 @@
 """Listing and searching events, and what each says about the work that it has started."""
 
 import shlex
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import timedelta
 
@@ -143,10 +144,14 @@ def test_pages_have_each_match_once_although_events_share_their_time(outbox, mon
         assert paged(outbox.find_events(**terms), 2) == [(one, n) for n in numbers for one in tenants], terms
 
 
-def test_a_search_says_how_far_it_has_read_and_continues(app, cli, monkeypatch):
+def test_a_search_continues_until_it_has_a_page_or_is_interrupted(app, cli, monkeypatch):
     monkeypatch.setattr(query, "SEARCH_S", 0)
     app.outbox.append_many("a", [{"type": "t", "data": {"order": n}, "event_id": f"e{n}"} for n in range(180)])
-    notice, command = cli("events", "list", "--search", "order=17").splitlines()
+    page = cli("events", "list", "--search", "order=17", "--json")
+    assert ([event["event_id"] for event in page["events"]], page["looked"]) == (["e17"], 180)
+    with monkeypatch.context() as patch:
+        patch.setattr("outbox_core.cli.paging.ctrl_c", lambda: nullcontext(lambda: True))
+        notice, command = cli("events", "list", "--search", "order=17").splitlines()
     assert notice.startswith("stopped after reading 100 events, back to 20")
     page = cli(*shlex.split(command)[1:], "--json")
     assert ([event["event_id"] for event in page["events"]], page["next_after"]) == (["e17"], None)

@@ -121,7 +121,8 @@ def test_commands_show_a_limit_and_why_a_call_waits(app, api, kit, cli):
         "it shares the limit api, rate_limit=1/m across all tenants, and the next start is in 60 s"
     )
     assert "it may start at 2030-01-01 00:02:59Z at the earliest" in reason
-    assert "it is held until 2030-01-01 01:00:00" in cli("limits", "hold", "api", "--for=1h", "--by=ann", "--why=down")
+    held = cli("limits", "hold", "api", "--for=1h", "--by=ann", "--why=down")
+    assert "the limit is held until 2030-01-01 01:00:00" in held
     shown = " ".join(cli("tasks", "show", results[-1].id).split())
     assert "held until 2030-01-01 01:00:00Z by ann: down" in shown
     assert "it may start at 2030-01-01 01:00:00Z at the earliest" in shown

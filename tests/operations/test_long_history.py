@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.cli.task_listing import fill_page
+from outbox_core.cli.paging import task_page
 from outbox_core.operations import stats
 from outbox_core.operations.tasks import query, reading
 from outbox_core.operations.tasks.query import TaskQuery
@@ -20,7 +20,7 @@ AWKWARD = 'note=it\'s $(a) "b" = c'
 
 @pytest.fixture
 def short_reads(monkeypatch):
-    monkeypatch.setattr(reading, "FIRST_STRETCH", 3)
+    monkeypatch.setattr(reading, "FIRST_READ_SIZE", 3)
     monkeypatch.setattr(query, "SEARCH_S", 0)
 
 
@@ -70,7 +70,7 @@ def test_ctrl_c_shows_what_was_found_and_how_to_continue(cli, monkeypatch):
 def test_only_a_terminal_gets_a_progress_bar(history, capsys, monkeypatch, is_terminal, hidden):
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
-    assert len(fill_page(history.outbox.find_tasks(search="rare"), "", 20, hidden=hidden).tasks) == 3
+    assert len(task_page(history.outbox.find_tasks(search="rare"), "", 20, hidden=hidden).tasks) == 3
     shown = capsys.readouterr().err
     assert ("search" in shown) == bool(shown) == (is_terminal and not hidden)
 

@@ -29,10 +29,10 @@ def shows(what, pattern):
     return Reason(f"shows {what}", counts=pattern)
 
 
-STRETCH = Reason("first 1,000 keys", {"operations.tasks.reading.FIRST_STRETCH": 60})
+FIRST_READ = Reason("first 1,000 keys", {"operations.tasks.reading.FIRST_READ_SIZE": 60})
 PAGE = Reason(
     "stops after a limited time with a cursor",
-    {**STRETCH.constants, "operations.tasks.query.SEARCH_S": 0, "flower.listing._SEARCH_S": 0},
+    {**FIRST_READ.constants, "operations.tasks.query.SEARCH_S": 0, "flower.listing._SEARCH_S": 0},
     says=r'--after|rel="next"|after=',
 )
 FULL_PAGE = Reason("reads until it has a page, and says how many", PAGE.constants, counts=r'"looked": ?(\d+)')
@@ -54,6 +54,7 @@ EVENT_PAGE = Reason(
     },
     says=PAGE.says,
 )
+FULL_EVENT_PAGE = Reason("reads until it has a page, and says how many", EVENT_PAGE.constants, counts=FULL_PAGE.counts)
 EVENT_KEYS = Reason("first 1,000 keys", {"operations.events.reading._FIRST_SCAN": 100})
 EFFECT_PAGE = Reason(
     "stops after 10,000 with a cursor",

@@ -5,12 +5,16 @@ from __future__ import annotations
 import re
 from collections import Counter
 from itertools import groupby
-from typing import TYPE_CHECKING, NamedTuple
+from operator import itemgetter
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from outbox_core.engine.workflows.paths import split_label
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Iterator, Sequence
+
+_Part = TypeVar("_Part")
+_Turn = TypeVar("_Turn")
 
 _MIN_TURNS = 4
 _MAX_NEW_STEPS = 2
@@ -39,6 +43,12 @@ def turn_numbers(labels: Sequence[str]) -> list[int]:
     while loop := _first_loop(names[len(numbers) :]):
         numbers += loop
     return numbers + [0] * (len(names) - len(numbers))
+
+
+def by_turn(parts: Iterable[_Part], turns: Iterable[_Turn]) -> Iterator[tuple[_Turn, list[_Part]]]:
+    """Yield each turn with its consecutive steps or calls. `turns` has the turn of each of the `parts`."""
+    for turn, pairs in groupby(zip(turns, parts, strict=True), key=itemgetter(0)):
+        yield turn, [part for _turn, part in pairs]
 
 
 def name_pattern(label: str) -> str:
@@ -75,10 +85,10 @@ def _loop_end(words: Sequence[str], starts: Sequence[int]) -> int:
 
 def _turn_starts(keys: Sequence[str]) -> list[int]:
     """Return the positions of the first step that recurs with other steps in between."""
-    stretches = Counter(key for key, _same in groupby(keys))
-    opener = next((key for key, count in stretches.items() if count >= _MIN_TURNS), None)
+    repeats = Counter(key for key, _same in groupby(keys))
+    opener = next((key for key, count in repeats.items() if count >= _MIN_TURNS), None)
     positions = [index for index, key in enumerate(keys) if key == opener]
-    if opener is None or len(positions) < 2 * stretches[opener]:
+    if opener is None or len(positions) < 2 * repeats[opener]:
         return positions
     # Each turn begins with several such steps, which may run in parallel.
     return [index for index in positions if index == 0 or keys[index - 1] != opener]
