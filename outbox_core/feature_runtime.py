@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.observers import Observer
     from outbox_core.tasks.registry import TaskHandler, Tasks
+    from outbox_core.tasks.running.lifespan import Lifespan
 
 
 class LifecycleListeners:
@@ -47,6 +48,11 @@ class Runtime(EngineRuntime):
     """Identifies this process in lifecycle events."""
     drained_types: set[str] = field(default_factory=set)
     """The event types that this process has drained, so that it logs an unmatched one once."""
+
+    @property
+    def lifespan(self) -> Lifespan | None:
+        """What enters the `lifespan` of this process's Celery app, if there is an app."""
+        return getattr(self.tasks, "lifespan", None)
 
     def handler(self, bot_id: str) -> Handler | None:
         """Return the bot with this id, or else the task."""

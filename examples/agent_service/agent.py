@@ -12,7 +12,7 @@ from celery import Celery, group
 from pymongo import AsyncMongoClient
 from pymongo.errors import PyMongoError
 
-from outbox_core import AsyncDurableTask, Limit, RetryLater, bot, durable_task, install
+from outbox_core import AsyncDurableTask, Limit, RetryLater, durable_task, install
 from outbox_core.webhook import STANDARD_BACKOFF, webhook_sender
 
 Json = dict[str, Any]
@@ -100,9 +100,8 @@ async def bill(self: AsyncDurableTask, run_id: str) -> None:
         await outbox.apublish("run.billed", invoice, subject=run_id, event_id=f"billed-{run_id}", tenant=self.tenant)
 
 
-async def find_secrets(tenant: str, name: str) -> list[str]:
-    async with connect() as clients:
-        return [row["secret"] async for row in clients.db.secrets.find({"_id": name, "customer": tenant})]
+async def find_secrets(tenant: str, name: str, lifespan: SimpleNamespace) -> list[str]:
+    return [row["secret"] async for row in lifespan.db.secrets.find({"_id": name, "customer": tenant})]
 
 
-bot("customers", backoff=STANDARD_BACKOFF)(webhook_sender(secrets=find_secrets))
+webhook_sender(name="customers", secrets=find_secrets, backoff=STANDARD_BACKOFF)

@@ -2,7 +2,6 @@
 
 import base64
 import secrets
-from asyncio import to_thread
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -100,7 +99,7 @@ async def add_webhook(url: Annotated[HttpUrl, Body(embed=True)], login: User, re
     await request.state.db.secrets.insert_one({"_id": name, "customer": login.customer, "secret": secret})
     endpoint = {"url": str(url), "secret": name}
     try:
-        await to_thread(outbox.subscribe, login.customer, name, "customers", types=["run.billed"], vars=endpoint)
+        await outbox.asubscribe(login.customer, name, "customers", types=["run.billed"], vars=endpoint)
     except InvalidInputError as error:
         await request.state.db.secrets.delete_one({"_id": name})
         raise HTTPException(422, str(error)) from None

@@ -224,6 +224,10 @@ class EventMethods(TaskMethods):
         check = partial(self._check_subscription, tasks)
         return subscribing.subscribe(self.store, self.runtime, subscription, tasks, check).rule
 
+    async def asubscribe(self, tenant: Id, sub_id: Id, bot_id: str | NamedTask, **options: Any) -> Subscription:  # noqa: ANN401 - the keywords of `subscribe`
+        """Like `subscribe`, without blocking the event loop."""
+        return await self._in_thread(lambda _: self.subscribe(tenant, sub_id, bot_id, **options), None)
+
     def declare_subscriptions(self) -> None:
         """Store the subscriptions that the imported tasks declare with `on=`, as a worker does when it starts."""
         from outbox_core.events.declaring import SubscriptionSync  # noqa: PLC0415 - as in subscribe

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.events.endpoints import EndpointHolds
     from outbox_core.events.model import Event
     from outbox_core.events.subscriptions import Subscription
+    from outbox_core.tasks.running.lifespan import Lifespan
 
 
 class BotTransaction(Protocol):
@@ -56,6 +57,7 @@ class Run:
     endpoints: EndpointHolds | None = field(default=None, repr=False, compare=False)
     webhook_id: str = field(default="", repr=False, compare=False)
     """The `webhook-id` to send instead of `effect_id`, if a backfill repeats a delivery that has never succeeded."""
+    app_lifespan: Lifespan | None = field(default=None, repr=False, compare=False)
 
     def hold_limit(self, until: HoldTime, limit: Limit | str | None = None) -> None:
         """Let nothing start under the bot's limit, as `DurableTask.hold_limit` does."""

@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from outbox_core.events.model import Undecodable
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Stores, TenantGroup, TenantStore
+    from outbox_core.tasks.running.lifespan import Lifespan
 
 _T = TypeVar("_T")
 _RECREATION_MIN_AGE = SHORTEST_RETENTION / 2
@@ -303,6 +304,7 @@ def prepare_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Launch | 
         started_at=job.now(),
         hold=hold,
         endpoints=EndpointHolds(partial(stores, effect.tenant_id)),
+        lifespan=runtime.lifespan,
     )
 
 
@@ -433,6 +435,7 @@ class Launch:
     started_at: datetime
     hold: Callable[..., None]
     endpoints: EndpointHolds
+    lifespan: Lifespan | None
 
     def run(self, transaction: BotTransaction | None) -> Run:
         """Return what the bot receives, with its own copy of the event."""
@@ -445,6 +448,7 @@ class Launch:
             on_hold=self.hold if self.bot.flow.limited else None,
             endpoints=self.endpoints,
             webhook_id=self.effect.trace.get(WEBHOOK_ID, ""),
+            app_lifespan=self.lifespan,
         )
 
     def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result

@@ -25,7 +25,7 @@ from outbox_core.events.subscribing import SECRET_PREFIX
 from outbox_core.handlers import bot
 from outbox_core.settings import load_settings
 from outbox_core.webhook.connections import Proxy
-from outbox_core.webhook.secrets import Lookup, look_up
+from outbox_core.webhook.secrets import Lookup, look_up, require_lookup, with_lifespan
 from outbox_core.webhook.sending import (
     NotDeliveredError,
     Target,
@@ -67,34 +67,32 @@ def webhook(
     return _deliver(run, {"url": url, "secret": secret, "headers": headers, **more})
 
 
-def webhook_sender(*, secrets: Lookup) -> Callable[..., dict[str, Any]]:
-    """Return a function like `webhook`, which signs each attempt with what `secrets(tenant, name)` returns then.
+def webhook_sender(*, secrets: Lookup, name: str | None = None, **options: Any) -> Callable[..., dict[str, Any]]:  # noqa: ANN401 - the keywords of `bot`
+    """Define a sender that signs each attempt with what `secrets(tenant, name)` returns then.
 
     ```python
-    bot("customers")(webhook_sender(secrets=find_secrets))
+    webhook_sender(name="customers", secrets=find_secrets, backoff=STANDARD_BACKOFF)
     ```
 
-    `name` is the subscription's var `secret`. The function returns one secret or up to five, and may be `async def`.
-    If it raises, the attempt fails. Raises ConfigurationError if it cannot be called with those two arguments.
+    Subscriptions select the sender by its `name`. The function gets their var `secret`, and returns one secret or up to
+    five. It may be `async def`, and can then take the app's `lifespan` as a parameter of that name. If it raises, the
+    attempt fails. Raises ConfigurationError if the function or an option is unsuitable.
+
+    The `options`, such as `backoff`, `queue` and `ordering_key`, are those of `bot`. Without a name, the sender is only
+    returned, for `bot` to register.
     """
-    _require_lookup(secrets)
+    require_lookup(secrets)
+    if options and name is None:
+        raise ConfigurationError(f"webhook_sender: {', '.join(options)} needs name=")
 
     def sender(
         run: Run, url: object = None, secret: object = None, headers: object = None, **more: object
     ) -> dict[str, Any]:
-        return _deliver(run, {"url": url, "secret": secret, "headers": headers, **more}, secrets)
+        lookup = with_lifespan(secrets, run.app_lifespan)
+        return _deliver(run, {"url": url, "secret": secret, "headers": headers, **more}, lookup)
 
     _declare(sender)
-    return sender
-
-
-def _require_lookup(lookup: Lookup) -> None:
-    try:
-        inspect.signature(lookup).bind("tenant", "name")
-    except TypeError:
-        raise ConfigurationError("webhook_sender: secrets must be a function of a tenant and a name") from None
-    except ValueError:  # A built-in function may have no signature.
-        return
+    return sender if name is None else bot(name, **options)(sender)
 
 
 def _deliver(run: Run, given: Mapping[str, Any], lookup: Lookup | None = None) -> dict[str, Any]:

@@ -4,22 +4,56 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pydantic import SecretStr
 
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.engine.run.coroutines import run_coroutine
-from outbox_core.errors import BotOverstayedError, DefinitiveError
+from outbox_core.errors import BotOverstayedError, ConfigurationError, DefinitiveError
 from outbox_core.settings import is_webhook_secret
 from outbox_core.webhook.sending import NotDeliveredError
+
+if TYPE_CHECKING:
+    from outbox_core.tasks.running.lifespan import Lifespan
 
 MAX_SECRETS = 5
 
 Found = str | SecretStr | Iterable[str | SecretStr] | None
-Lookup = Callable[[str, str], Found | Awaitable[Found]]
-"""A function of a tenant and a secret's name."""
+Lookup = Callable[..., Found | Awaitable[Found]]
+"""A function of a tenant and a secret's name, and optionally of `lifespan`."""
+
+
+def require_lookup(lookup: Lookup) -> None:
+    """Raise ConfigurationError unless a delivery can call this function."""
+    extra = {"lifespan": None} if _takes_lifespan(lookup) else {}
+    if extra and not inspect.iscoroutinefunction(lookup):
+        raise ConfigurationError("webhook_sender: a secrets function that takes lifespan must be `async def`")
+    try:
+        inspect.signature(lookup).bind("tenant", "name", **extra)
+    except TypeError:
+        raise ConfigurationError("webhook_sender: secrets must be a function of a tenant and a name") from None
+    except ValueError:  # A built-in function may have no signature.
+        return
+
+
+def with_lifespan(lookup: Lookup, lifespan: Lifespan | None) -> Lookup:
+    """Give the function the app's lifespan, if it takes that. Raises RetryLater until the lifespan has started."""
+    if not _takes_lifespan(lookup):
+        return lookup
+    if lifespan is None or not lifespan.is_defined:
+        raise DefinitiveError("the secrets function takes lifespan, so pass lifespan= to install()")
+    lifespan.enter()
+    return partial(lookup, lifespan=lifespan.value)
+
+
+def _takes_lifespan(lookup: Lookup) -> bool:
+    try:
+        return "lifespan" in inspect.signature(lookup).parameters
+    except (TypeError, ValueError):
+        return False
 
 
 def look_up(lookup: Lookup, tenant: str, name: str) -> list[SecretStr]:

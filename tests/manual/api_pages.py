@@ -19,6 +19,7 @@ PAGES = sorted(ROOT.glob("docs/reference/*-api.md"))
 ANCHOR = re.compile(r'^<a id="(outbox_core\.[\w.]+)"></a>$', re.MULTILINE)
 _ENTRY = re.compile(ANCHOR.pattern + r"(?s:.*?)(?=\n<a id=|\n## |\Z)", re.MULTILINE)
 _INTERNAL = re.compile(r"_|outbox_|start_strategy$")
+_INTERNAL_FIELD = re.compile(r"init=False|repr=False, compare=False")
 _WITHOUT_INHERITED = {"outbox_core.AsyncDurableTask"}
 _PROPERTIES = {"_Default"}
 """The package's own decorators that act like `property`."""
@@ -113,8 +114,7 @@ def _class(path, cls):
     members = _members([value] if path in _WITHOUT_INHERITED else value.__mro__)
     fields, methods = [], {}
     for name, member in members.items():
-        is_derived = member.is_attribute and "init=False" in str(member.value)
-        if _INTERNAL.match(name) or is_derived:
+        if _INTERNAL.match(name) or (member.is_attribute and _INTERNAL_FIELD.search(str(member.value))):
             continue
         if _is_field(member):
             text = " ".join(_docstring(member).split())

@@ -4,13 +4,15 @@ import asyncio
 import base64
 import logging
 from asyncio import CancelledError
+from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
+from celery import Celery
 from pydantic import SecretStr
 from standardwebhooks import Webhook
 
-from outbox_core import ConfigurationError, DefinitiveError, InvalidInputError, RetryLater
+from outbox_core import ConfigurationError, DefinitiveError, InvalidInputError, RetryLater, handlers, install
 from outbox_core.errors import BotOverstayedError
 from outbox_core.events.bots import Bot
 from outbox_core.operations.deliveries import subscription_detail
@@ -188,3 +190,43 @@ def test_its_vars_are_checked_like_those_of_webhook():
 def test_anything_but_a_function_of_two_arguments_is_refused(lookup):
     with pytest.raises(ConfigurationError, match=r"secrets must be a function of a tenant and a name$"):
         webhook_sender(secrets=lookup)
+
+
+def test_a_sender_with_a_name_is_registered_with_its_options(monkeypatch):
+    monkeypatch.setattr(handlers, "registry", handlers.Registry())
+    sender = webhook_sender(name="customers", secrets=lambda *_: OLD, queue="hooks", max_attempts=3)
+    registered = handlers.registry.get("customers")
+    assert (registered.function, registered.flow.queue, registered.retries.max_attempts) == (sender, "hooks", 3)
+    with pytest.raises(ConfigurationError, match="queue needs name="):
+        webhook_sender(secrets=lambda *_: OLD, queue="hooks")
+
+
+async def find_in_lifespan(tenant, name, lifespan):
+    assert lifespan["loop"] is asyncio.get_running_loop()
+    return lifespan[tenant, name]
+
+
+@asynccontextmanager
+async def connect():
+    yield {("acme", "main"): NEW, "loop": asyncio.get_running_loop()}
+
+
+@pytest.mark.parametrize("lifespan", [connect, None])
+def test_an_async_function_can_take_the_lifespan_if_the_app_has_one(endpoint, lifespan):
+    app = Celery(set_as_current=False)
+    install(app, lifespan=lifespan)
+    sender = Bot(bot_id="customers", function=webhook_sender(secrets=find_in_lifespan))
+    endpoint_vars = {"url": f"http://127.0.0.1:{endpoint.server_port}/hook", "secret": "main"}
+    with OutboxTest(app=app, bots={"customers": sender}) as kit:
+        asyncio.run(kit.outbox.asubscribe("acme", "hook", "customers", vars=endpoint_vars))
+        delivery = deliver(kit)
+    if lifespan:
+        assert endpoint.requests == [[NEW]]
+    else:
+        assert (endpoint.requests, delivery.state) == ([], "failed")
+        assert "pass lifespan= to install()" in delivery.error
+
+
+def test_a_function_that_takes_the_lifespan_must_be_async():
+    with pytest.raises(ConfigurationError, match="must be `async def`"):
+        webhook_sender(secrets=lambda _tenant, _name, lifespan: lifespan)

@@ -106,6 +106,11 @@ class Lifespan:
                 return
         raise ConfigurationError("lifespan: must take no argument, or the Celery app")
 
+    @property
+    def is_defined(self) -> bool:
+        """Whether the app has a lifespan."""
+        return self._factory is not None
+
     @contextmanager
     def replaced(self, factory: Factory, app: object) -> Iterator[None]:
         """Use another factory during a test. Raises ConfigurationError."""

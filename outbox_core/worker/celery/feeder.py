@@ -291,7 +291,7 @@ class PoolFeeder:
         for request in self._requests_of(job):
             request.terminate_for_operator()
             if self.has_limits or getattr(request.task, "outbox_async", False):
-                _logger.info("Terminating %s[%s] for an operator", request.name, request.id)
+                _logger.info("Terminating %s[%s], as requested", request.name, request.id)
             else:
                 text = "Task %s[%s] will finish unless it checks is_cancelled: this pool cannot terminate it"
                 _logger.warning(text, request.name, request.id)
