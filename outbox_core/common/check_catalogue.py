@@ -118,7 +118,13 @@ class Check(Enum):
         "tags-not-inherited",
         Stage.REPORT,
         "A search or a cancellation by tag can miss the call.",
-        "Start the thread's function with `contextvars.copy_context().run`, or pass `tags`.",
+        "Pass `tags` to that call or signature. In a thread, you can instead use `contextvars.copy_context().run`.",
+    )
+    WORKER_NEEDS_UPGRADE = (
+        "worker-needs-upgrade",
+        Stage.REPORT,
+        "Such a worker does not pass tags or a stream on, so a search, an erasure or a reader can miss later calls.",
+        "Upgrade all workers before you use tags or output.",
     )
     ORDINARY_CALL_IN_TRANSACTION = (
         "ordinary-call-in-transaction",

@@ -27,6 +27,7 @@ from outbox_core.tasks import framework
 from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.block import TaskBlock, current_batch
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
+from outbox_core.tasks.sending.older_workers import check_tagged_calls
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
@@ -144,7 +145,9 @@ class TaskMethods(OutboxBase):
             return None
         if within is not None and any(task.unique for task in tasks) and self._has_relay:
             tasks = list(map(_staged_if_unique, tasks))
-        return enqueue_tasks(self.store, self.runtime, tasks, within)
+        duplicates = enqueue_tasks(self.store, self.runtime, tasks, within)
+        check_tagged_calls(self.store, self.runtime.checks, tasks)
+        return duplicates
 
     def _texts_of_earlier_rows(self, tasks: Sequence[NewTask]) -> list[str]:
         """Return the texts of the SQL rows that these calls must follow. A call by name may get any key."""

@@ -30,7 +30,7 @@ class TaskResult(Protocol[_Value_co]):
 
     @property
     def duplicate(self) -> bool | None:
-        """Whether an earlier call took its place. None if that is not known yet, as in a batch or canvas."""
+        """Whether an earlier call took its place. None if that is not known, as before a batch is written."""
 
     def get(self, timeout: float | None = None, **options: Any) -> _Value_co: ...
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from celery import Task
 from celery.app.task import Context
-from celery.result import AsyncResult
 
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in
@@ -261,12 +260,8 @@ class DurableTask(Task):
         """Like `apply_async`, without blocking the event loop. `session` may be asynchronous."""
         if replies_by_message(self.backend):
             return await apply_in_thread(self, args, options, session)
-        block = outbox_of(self).batch(session).without_awaits()
-        async with block:
-            result = self.apply_async(*args, **options)
-        if isinstance(result, AsyncResult) and result.duplicate is None:
-            result.duplicate = block.was_duplicate(result.id)
-        return result
+        async with outbox_of(self).batch(session).without_awaits():
+            return self.apply_async(*args, **options)
 
     async def adelay(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `delay`, without blocking the event loop."""

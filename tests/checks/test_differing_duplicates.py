@@ -201,10 +201,20 @@ def test_duplicate_differs_passes_for_a_call_whose_stored_arguments_have_changed
 
 
 def test_an_awaited_call_says_whether_it_is_a_duplicate(shop):
-    book = shop.task(function=lambda: None)
-    results = [asyncio.run(book.aapply_async(task_id="order-17")) for _ in range(2)]
+    book = shop.task()
+    results = [asyncio.run(book.aapply_async(["a"], task_id="order-17")) for _ in range(2)]
     assert [result.duplicate for result in results] == [False, True]
-    assert len(shop.kit.effects()) == 1
+    assert shop.effects.count_documents({"event_id": "order-17"}) == 1
+
+
+def test_overlapping_batches_each_learn_whether_their_call_is_a_duplicate(shop):
+    book = shop.task()
+    with book.app.outbox.batch():
+        last = book.apply_async(["a"], task_id="order-17")
+        with book.app.outbox.batch():
+            first = book.apply_async(["a"], task_id="order-17")
+        assert (first.duplicate, last.duplicate) == (False, None)
+    assert (first.duplicate, last.duplicate) == (False, True)
 
 
 @pytest.mark.parametrize("first_is", ["direct", "undelivered", "delivered", "taken"])

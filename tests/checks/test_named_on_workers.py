@@ -33,6 +33,14 @@ def total(numbers):
     return sum(numbers) if isinstance(numbers, list) else -numbers
 """
 
+TAGGED = """
+from outbox_core import DurableTask
+
+@app.task(bind=True, base=DurableTask)
+def export(self):
+    return self.request.properties.get("tags")
+"""
+
 
 @pytest.fixture
 def shop(deploy):  # noqa: F811 - the fixture
@@ -70,6 +78,23 @@ def test_several_workers_order_and_merge_calls_by_name(shop):
     assert "no longer claimed by this run" not in logs
     assert "lost its claim" not in logs
     assert logs.count("Task tasks.book[") == 2 * 40  # Each was received once, and succeeded.
+
+
+def test_a_message_with_tags_is_stored_with_them(shop):
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write(TAGGED)
+    shop.worker()
+    with Celery(broker=shop.redis.url, backend=shop.redis.url, set_as_current=False) as sender:
+        results = [
+            sender.send_task("tasks.export", tags={"user": 1}),
+            sender.send_task("tasks.export", headers={"outbox_tags": {"user": 2}}),  # RabbitMQ carries only this.
+            shop.app.send_task("tasks.export", tags={"user": 3}),
+            sender.send_task("tasks.export"),
+        ]
+        assert [sender.AsyncResult(one.id).get(30) for one in results] == [{"user": 1}, {"user": 2}, {"user": 3}, None]
+        sender.backend.result_consumer.cancel_for = lambda _: None
+    stored = shop.database["trigger_effects"].find({"bot_id": "tasks.export"})
+    assert sorted(one["tags"] for one in stored) == [[f"user={user}", f"^user={user}"] for user in (1, 2, 3)]
 
 
 def test_message_bypasses_options_passes_the_members_of_canvases(shop):

@@ -247,6 +247,13 @@ EXAMPLES = {
 
         export.apply_async([42], tags={"user": 42})
     """),
+    "worker-needs-upgrade": example(
+        """
+        # A worker of release 0.6.0 still uses the same database.
+        mail.apply_async([17], tags={"user": 42})
+        """,
+        "deployment",
+    ),
     "unknown-call-option": example("mail.apply_async([17], coutdown=60)"),
     "unverified-session": example(
         """

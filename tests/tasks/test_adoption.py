@@ -296,7 +296,7 @@ def test_a_result_says_whether_its_id_was_stored_already(app, echo, mongo_server
         results += [echo.apply_async(task_id=task_id, session=session) for task_id in "ab"]
     with app.outbox.batch():
         results.append(echo.apply_async(task_id="a"))
-    assert [result.duplicate for result in results] == [False, False, True, True, False, None]
+    assert [result.duplicate for result in results] == [False, False, True, True, False, True]
 
 
 @pytest.mark.long

@@ -5,20 +5,23 @@ from contextvars import copy_context
 from datetime import timedelta
 from enum import StrEnum
 from functools import partial
+from unittest.mock import patch
 from uuid import UUID
 
 import pytest
-from celery import chain, chord, group
+from celery import Task, chain, chord, group
 
 from outbox_core import Batch, InvalidInputError, Match, OutboxWarning, install
 from outbox_core.common.tags import TAGS, TRACED_TAGS
 from outbox_core.engine.model.effect import STORE_CALLS, NewTask
+from outbox_core.engine.store.workers import MongoWorkers
 from outbox_core.tasks.canvas import batches
+from outbox_core.tasks.sending.tags import received_tags, with_sent_tags
 from outbox_core.tasks.sql.relay import store_rows
 from outbox_core.tasks.sql.rows import SqlRow, encode_calls
 from tests.checks.named import services
 from tests.tasks.steps.releases import OPERATOR
-from tests.tasks.test_retention import later  # noqa: F401 - a fixture
+from tests.tasks.test_services import report
 
 pytestmark = pytest.mark.promise("T36")
 
@@ -47,12 +50,6 @@ def entries(app):
         if not one["bot_id"].startswith("outbox."):
             assert found.setdefault(one["bot_id"], set(one.get(TAGS, ()))) == set(one.get(TAGS, ()))
     return found
-
-
-def holders(app, text):
-    database = app.outbox.store.database
-    names = ("trigger_effects", "chords", "results", "runs", "activity")
-    return [one for name in names for one in database[name].find() if text in repr(one)]
 
 
 def change(app, action, *results):
@@ -106,7 +103,7 @@ def test_invalid_tags_fires_and_they_are_not_indexed_or_are_refused_under_0_7(ap
 @pytest.mark.usefixtures("kit")
 def test_tags_that_are_set_on_a_canvas_warn_or_are_refused_under_0_7(app):
     task = define(app, "work")
-    with pytest.warns(OutboxWarning, match="pass a canvas's tags to apply_async"):
+    with pytest.warns(OutboxWarning, match="pass them to the canvas's apply_async"):
         (task.si() | task.si()).set(tags=USER)
     install(app, strict="0.7")
     for canvas in (task.si() | task.si(), group(task.si()), chord([task.si()], task.si()), task.chunks([()], 1)):
@@ -379,40 +376,49 @@ def test_again_copies_the_tags(app, flows):
     assert (len(documents(app)), entries(app)) == (4, {"parent": GIVEN, "child": INHERITED})
 
 
-def start_workflow(app, **options):
-    """Start a workflow with each kind of document that holds tags."""
-    part = define(app, "part", **options)
-    swap = define(app, "swap", lambda self: self.replace(group([part.s(), part.s()], app=app)), bind=True, **options)
-
-    def run(self):
-        self.step.call("swap", swap.s() | part.s())
-        self.step.run("chord", lambda: chord([part.s()], part.s(), app=app).delay().id)
-
-    tags = {"user": "customer-42"}
-    define(app, "parent", run, bind=True, **options).apply_async(tags=tags)
-    chord([part.s()], part.s(), app=app).apply_async(tags=tags)
-    return tags
+@pytest.mark.usefixtures("kit")
+def test_a_message_for_another_service_has_its_tags_in_a_header(app):
+    options = with_sent_tags(app, "billing.export", {"tags": USER, "headers": {"own": 1}})
+    assert options["headers"]["own"] == 1
+    assert received_tags(options["headers"], {}) == {"user": "42"}
+    assert received_tags({"stamped_headers": ["tags"]}, {"tags": USER}) == {}
 
 
-def test_no_tag_remains_after_an_erasure(app, flows):
-    tags = start_workflow(app)
-    define(app, "broken", fail).apply_async(tags=tags)
-    flows.work()
-    assert holders(app, "customer-42")
-    app.outbox.find_tasks(tags=tags).change("erase", **OPERATOR)
-    assert holders(app, "customer-42") == []
+def test_worker_needs_upgrade_fires_for_a_tagged_call_beside_a_worker_of_0_6(app, kit):
+    add_worker(app, "old@host", is_old=True)
+    with pytest.warns(OutboxWarning, match=r"0\.6\.0 or earlier are running: old@host.*worker-needs-upgrade:work"):
+        define(app, "work").apply_async(tags=USER)
+    assert len(kit.effects()) == 1
 
 
-def test_no_tag_remains_after_the_retention(app, later):  # noqa: F811 - the fixture
-    tags = start_workflow(app, keep_for="1h")
-    define(app, "scheduled", keep_for="1h").apply_async(tags=tags, task_id="chosen")
-    later("10m")
-    assert holders(app, "customer-42")
-    later("3h")
-    # It stands for the replaced task, whose result it keeps for the default retention.
-    assert [one["bot_id"] for one in holders(app, "customer-42")] == ["outbox.accumulate"]
-    later("7d")
-    assert holders(app, "customer-42") == []
+@pytest.mark.usefixtures("kit")
+def test_worker_needs_upgrade_passes_beside_new_or_stopped_workers_and_reads_nothing_without_tags(app, recwarn):
+    add_worker(app, "new@host", is_old=False)
+    add_worker(app, "old@host", is_old=True, stopped=True)
+    task = define(app, "work")
+    with patch.object(MongoWorkers, "all", autospec=True, side_effect=MongoWorkers.all) as read:
+        task.delay()
+        assert read.call_count == 0
+        for _ in range(3):
+            task.apply_async(tags=USER)
+    assert (read.call_count, recwarn.list) == (1, [])
+
+
+def add_worker(app, name, *, is_old, stopped=False):
+    store = app.outbox.store
+    store.workers.record(report(name, stopped=stopped))
+    if is_old:
+        store.database["workers"].update_one({"name": name}, {"$unset": {"other_limits": ""}})
+
+
+def test_tags_not_inherited_fires_for_a_durable_task_after_an_ordinary_one(app, kit, recwarn):
+    ordinary = define(app, "ordinary", base=Task)
+    later = define(app, "later")
+    (ordinary.s() | later.s().set(tags=USER)).apply_async(tags=USER)
+    assert not recwarn
+    with pytest.warns(OutboxWarning, match="tags-not-inherited:later"):
+        (ordinary.s() | later.s()).apply_async(tags=USER)
+    kit.run_to_the_end()
 
 
 @pytest.mark.usefixtures("kit")

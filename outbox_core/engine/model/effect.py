@@ -543,6 +543,8 @@ class NewTask:
     """The trace context of its sender."""
     chunks: tuple[Chunk, ...] = field(default=(), compare=False, repr=False)
     """The pieces of a large `message` or `chord_write` that are not stored yet."""
+    result_number: int = field(default=0, compare=False, repr=False)
+    """Identifies its sender's result object, which learns whether the call is a duplicate. It is not stored."""
 
     def __post_init__(self) -> None:
         if is_large(self.message):

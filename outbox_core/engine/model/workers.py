@@ -137,6 +137,11 @@ class WorkerReport:
         """Whether the worker runs release 0.5.0 or an earlier one."""
         return self.backends is None
 
+    @property
+    def is_0_6_0_or_older(self) -> bool:
+        """Whether the worker runs release 0.6.0 or an earlier one."""
+        return self.other_limits is None
+
     def consumes(self, queue: str) -> bool:
         """Return whether the worker consumes a queue. "" is the default queue."""
         return (queue or self.default_queue) in self.queues
@@ -171,7 +176,7 @@ class WorkerStore(Protocol):
         """Return the readable reports, sorted by name and then oldest first. Fields in `without` are not read."""
 
     def recent(self) -> Sequence[Worker]:
-        """Return the reports as `all` does, but with only `tasks` and `keyed` of the CODE_FIELDS.
+        """Return the reports as `all` does, but with only `tasks`, `keyed` and `other_limits` of the CODE_FIELDS.
 
         The result is cached briefly. It is empty if the process is not allowed to read the reports.
         """

@@ -44,7 +44,7 @@ def unpark(store: Store, runtime: Runtime, *, by: str, why: str) -> int:
 
 
 def _require_no_parking_worker(store: Store) -> None:
-    names = [worker.name for worker in store.workers.all() if worker.alive and worker.other_limits is not None]
+    names = [worker.name for worker in store.workers.all() if worker.alive and not worker.is_0_6_0_or_older]
     if names:
         listed = ", ".join(names[:_NAMED_WORKERS]) + (", ..." if len(names) > _NAMED_WORKERS else "")
         raise DefinitiveError(

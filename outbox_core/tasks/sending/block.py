@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from outbox_core.events.model import TenantEvent
 
     Work = NewTask | TenantEvent
-    Write = Callable[[Sequence[Work], object], frozenset[str] | None]
+    Write = Callable[[Sequence[Work], object], object]
     InThread = Callable[[Callable[[object], None], object], Awaitable[None]]
     Defer = Callable[..., AbstractAsyncContextManager[None]]
 
@@ -67,8 +67,6 @@ class TaskBlock:
         self._stack = ExitStack()
         self._deferred = AsyncExitStack()
         self._awaits = True
-        self._last_write: tuple[Sequence[Work], frozenset[str] | None] = ((), None)
-        """What was written last, and the ids among it that were stored already, if that is known."""
 
     def without_awaits(self) -> TaskBlock:
         """Declare that the body awaits nothing, so that an asynchronous SQL connection need not be watched."""
@@ -88,12 +86,6 @@ class TaskBlock:
         """Return whether one of these calls is still buffered."""
         return any(isinstance(one, NewTask) and one.task_id in task_ids for one in self._work)
 
-    def was_duplicate(self, task_id: str) -> bool | None:
-        """Return whether the last write has dropped a call for its id. None if that is unknown, or it is unique."""
-        work, duplicates = self._last_write
-        is_written = any(isinstance(one, NewTask) and one.task_id == task_id and not one.unique for one in work)
-        return task_id in duplicates if is_written and duplicates is not None else None
-
     def flush(self) -> None:
         """Store the buffered calls now, unless that would block an event loop."""
         if self._open and not self._awaited:
@@ -107,7 +99,7 @@ class TaskBlock:
                 # Threads with a copy of the context may be adding calls.
                 work, self._work = self._work, []
                 try:
-                    self._last_write = (work, self._write(self._unwritten.take(work), within))
+                    self._write(self._unwritten.take(work), within)
                 except BaseException:
                     self._work += work
                     raise

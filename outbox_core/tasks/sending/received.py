@@ -12,6 +12,7 @@ from celery.app.task import Context
 from outbox_core.common.checks import checks_of, is_too_late
 from outbox_core.common.ids import task_key
 from outbox_core.common.redaction import redact_text
+from outbox_core.common.tags import TAGS
 from outbox_core.engine.keys.named import Named
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.running import assigned
@@ -22,6 +23,7 @@ from outbox_core.tasks.sending.publishing import Publication, argument_reprs
 from outbox_core.tasks.sending.reused import compare_duplicate
 from outbox_core.tasks.sending.routing import own_router
 from outbox_core.tasks.sending.send import copies_results
+from outbox_core.tasks.sending.tags import SENT_TAGS
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.relay import enqueue_relayed
 
@@ -93,6 +95,7 @@ def _check_duplicate(app: Any, call: NewTask, stored: StoredEffect, *, is_droppe
 def _call(app: Any, message: Received) -> NewTask:
     task = app.tasks[message.task_name]
     fields = decode_message(message.text, app, message.serializer)
+    tags = fields.pop(SENT_TAGS, None)
     nested = {"headers": fields["headers"]} if "headers" in fields else {}
     options = {
         **Context(fields).as_execution_options(),
@@ -105,6 +108,8 @@ def _call(app: Any, message: Received) -> NewTask:
         "router": own_router(app),
         IS_SENT: True,
     }
+    if tags:
+        options[TAGS] = tags
     publication = Publication(task)
     publication.is_observed = False  # Its sender has sent the signals.
     build = partial(build_call, task, DEFAULT_TENANT, fields["args"], fields["kwargs"], publication=publication)

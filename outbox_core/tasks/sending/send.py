@@ -51,6 +51,7 @@ from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
+from outbox_core.tasks.sending.tags import with_sent_tags
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.steps.outside import should_send
@@ -60,7 +61,6 @@ from outbox_core.tasks.waits import NotTakenError
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.engine.model.effect import NewTask
     from outbox_core.tasks.task import DurableTask
 
 _logger = logging.getLogger("outbox.run")
@@ -129,6 +129,7 @@ def send_task(
         if options.get("ordering_key") is not None:
             raise InvalidInputError(f"task {name} cannot have an ordering key, because it is not durable")
         refuse_unique(name, options)
+        options = with_sent_tags(app, name, options)
         _note_ordinary_call(app, options)
         if canvas is None:
             _check_ordinary_call(app, name, options)
@@ -268,21 +269,21 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
                 f"task {task.name}: the result backend rpc replies to one caller, so calls cannot be merged; "
                 "set ignore_result=True, or use another backend"
             )
-        expect_merge(result)
         caller = attempt.run.effect.task_id if attempt else ""
         call = replace(call, unique=replace(call.unique, copies_result=copies_results(task, options), caller=caller))
+    result.duplicate = False
+    if call.unique or call.may_exist:
+        call = expect_merge(result, call)
     sends_event = app.conf.task_send_sent_event and not task.name.startswith("outbox.")
     with limited_waits(app) if needs_reply or sends_event else nullcontext():
         if needs_reply:
             _declare_reply_queue(app, task.backend, call.task_id, options.get("producer"))
-        duplicates = store_calls(app, [call], session)
+        store_calls(app, [call], session)
         note_call()
         publication.send_after()
         _register(app, result, options)
         if call.may_exist and isinstance(task.backend, OutboxBackend):  # Another tenant may have chosen the same id.
             result.backend = task.backend.for_tenant(call.tenant_id)
-        if not call.unique:
-            result.duplicate = _is_duplicate(call, duplicates)
         if sends_event and not result.duplicate:
             send_sent_event(task, call, args, kwargs, options)
     return result
@@ -291,12 +292,6 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
 def copies_results(task: DurableTask, options: dict[str, Any]) -> bool:
     """Return whether a call that is merged after its sender has an id needs a copy of the result under that id."""
     return not options.get("ignore_result") and not isinstance(task.backend, OutboxBackend | DisabledBackend)
-
-
-def _is_duplicate(call: NewTask, duplicates: frozenset[str] | None) -> bool | None:
-    if not call.may_exist:
-        return False
-    return None if duplicates is None else call.task_id in duplicates
 
 
 def _defer(canvas: Canvas, message: Message) -> Any:

@@ -60,7 +60,7 @@ def enqueue_tasks(
         hint_when(runtime.hints, transaction.has_ended, partial(hint_tasks, runtime.hints, tasks, stored.at))
         note_uncommitted(tasks, lambda: not transaction.has_ended(), stored.expected)
         on_commit = partial(_after_commit, transaction)
-    if confirm := _resolve(store, runtime, tasks, stored):
+    if confirm := _resolve(store, runtime, tasks, stored, stored.duplicates):
         on_commit(confirm)
     if delayed := [task for task in tasks if task.due]:
         on_commit(partial(end_own_revoked, store, runtime, delayed))
@@ -73,9 +73,11 @@ def _is_step_call() -> bool:
     return running is not None and running[1].kind is StepKind.CALL
 
 
-def _resolve(store: Store, runtime: Runtime, tasks: Sequence[NewTask], stored: Enqueued) -> Callable[[], None] | None:
-    """Give the results their ids. Returns what must be called after the commit, if any id is only expected."""
-    results = resolve_results(tasks, stored.merged)
+def _resolve(
+    store: Store, runtime: Runtime, tasks: Sequence[NewTask], stored: Enqueued, duplicates: frozenset[str] | None
+) -> Callable[[], None] | None:
+    """Complete the results. Returns what must be called after the commit, if any id is only expected."""
+    results = resolve_results(tasks, stored.merged, duplicates)
     expecting = [task for task in tasks if task.task_id in stored.expected and task.task_id in results]
     return partial(confirm_results, store, runtime, expecting, results) if expecting else None
 
@@ -116,10 +118,11 @@ def _enqueue_unique(
         return stored
 
     stored = merge_at_once() or retry_transaction(tenant, runtime, write)
-    if confirm := _resolve(store, runtime, tasks, stored):
+    duplicates = None if tries > 1 and stored.duplicates else stored.duplicates
+    if confirm := _resolve(store, runtime, tasks, stored, duplicates):
         confirm()
     hint_tasks(runtime.hints, tasks, stored.at)
-    return None if tries > 1 and stored.duplicates else stored.duplicates
+    return duplicates
 
 
 def _enqueue_with_retries(
@@ -143,6 +146,6 @@ def _enqueue_with_retries(
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     stored = retry_transient(runtime.clock, deadline, write)
     hint_tasks(runtime.hints, tasks, stored.at)
-    if tries > 1 and stored.duplicates:
-        return None
-    return stored.duplicates
+    duplicates = None if tries > 1 and stored.duplicates else stored.duplicates
+    resolve_results(tasks, stored.merged, duplicates)
+    return duplicates

@@ -14,6 +14,7 @@ from outbox_core.common.ids import OWN_TASKS
 from outbox_core.common.tags import MAX_TAGS, TAGS, read_tags, require_tags, tags_trace, traced_entries
 from outbox_core.engine.model.effect import ACCUMULATE
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.canvas.plans import follow_ons, options_of, unfold
 from outbox_core.tasks.canvas.signatures import first_durable, task_of, walk
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import is_unread_generator, unproxied
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 
 OWN_TAGS = "outbox_own_tags"
 """An internal option with a signature's own tags, because Celery replaces its option `tags` with that of its canvas."""
+
+SENT_TAGS = "outbox_tags"
+"""The header with the tags of a broker message. On RabbitMQ, a message does not carry the option itself."""
 
 acting_for_tags: ContextVar[Mapping[str, str] | None] = ContextVar("outbox_tags", default=None)
 """The tags that new calls inherit instead of the running task's, as when one of the outbox's tasks calls an undo."""
@@ -78,11 +82,40 @@ def given_tags(options: Mapping[str, Any]) -> dict[str, str]:
     return given
 
 
+def holds_tags(signature: Mapping[str, Any]) -> bool:
+    """Return whether a signature has tags, or one that it contains, that follows it or whose chord it is in."""
+    every = map(options_of, unfold([signature]))
+    return any(_given_dicts(options) or (options.get("chord") and holds_tags(options["chord"])) for options in every)
+
+
 def _given_dicts(options: Mapping[str, Any]) -> list[Mapping[Any, Any]]:
     """A stamp or a value of another type is the application's own."""
     if TAGS not in options or TAGS in (options.get("stamped_headers") or ()):
         return []
     return [tags for tags in (options[TAGS], options.get(OWN_TAGS)) if isinstance(tags, Mapping)]
+
+
+def with_sent_tags(app: Any, name: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a call that is sent as a message, and check that no durable task loses their tags.
+
+    A task that is called by name may be durable in its own service, so its tags are added to the headers.
+    """
+    tags = given_tags(options)
+    if not tags:
+        return options
+    later = first_durable(app, follow_ons(options))
+    if later and not given_tags(later["options"]):
+        problem = f"task {later['task']} does not inherit the tags of {name}, which is sent as a broker message"
+        checks_of(app).report(Check.TAGS_NOT_INHERITED, later["task"], problem)
+    if options.get("task_type"):
+        return options
+    return {**options, "headers": {**(options.get("headers") or {}), SENT_TAGS: tags}}
+
+
+def received_tags(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> Mapping[Any, Any]:
+    """Return the tags of a broker message, which may be invalid."""
+    options = {"stamped_headers": headers.get("stamped_headers"), TAGS: properties.get(TAGS) or headers.get(SENT_TAGS)}
+    return next(iter(_given_dicts(options)), {})
 
 
 def _fail_check(task: Any, problem: str) -> None:
@@ -100,7 +133,10 @@ def refusing_set_tags(original: Callable[..., Any]) -> Callable[..., Any]:
     def set_options(canvas: Any, /, *args: Any, **options: Any) -> Any:
         app = unproxied(canvas.app) if _given_dicts(options) else None
         if hasattr(app, "outbox") and (first := first_durable(app, canvas)):
-            problem = "pass a canvas's tags to apply_async, or set them on single tasks; those from its set can be lost"
+            problem = (
+                "its canvas has tags from set(), which Celery drops when it merges the canvas into another; "
+                "pass them to the canvas's apply_async, or set them on single tasks"
+            )
             name = getattr(task_of(app, first), "name", first["task"])
             checks_of(app).fail(Check.INVALID_TAGS, name, f"task {name}: {problem}")
         return original(canvas, *args, **options)

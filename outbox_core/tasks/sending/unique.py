@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from hashlib import sha256
+from itertools import count
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
@@ -18,7 +20,7 @@ from outbox_core.engine.model.effect import Unique
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Container, Mapping, Sequence
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.flow import OrderingKey
@@ -27,8 +29,10 @@ UNIQUE_OPTIONS = ("unique_key", "unique_until", "debounce", "debounce_max")
 
 _AWAITED_BY = ("link", "link_error", "chain", "chord", "group_id")
 
-_unresolved: WeakValueDictionary[str, Any] = WeakValueDictionary()
-"""The results of unique calls that have not been written yet, as in a batch, by the calls' generated ids."""
+_unresolved: WeakValueDictionary[tuple[str, int], Any] = WeakValueDictionary()
+"""The results of calls that have not been written yet, as in a batch. Their numbers tell apart calls with one id."""
+
+_result_numbers = count(1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,18 +157,31 @@ def refuse_unique(name: str, options: Mapping[str, Any]) -> None:
             raise InvalidInputError(f"task {name} cannot have {option}, because it is not durable")
 
 
-def expect_merge(result: Any) -> None:
-    """Keep a unique call's AsyncResult for `resolve_results`."""
+def expect_merge(result: Any, call: NewTask) -> NewTask:
+    """Keep the AsyncResult of a call that may be a duplicate for `resolve_results`. Returns the call to write."""
+    number = next(_result_numbers)
     result.duplicate = None
-    _unresolved[result.id] = result
+    _unresolved[call.task_id, number] = result
+    return replace(call, result_number=number)
 
 
-def resolve_results(tasks: Iterable[NewTask], merged: Mapping[str, str]) -> dict[str, Any]:
-    """Give the results of written calls the ids of the tasks that will run for them. Returns them by the calls' ids."""
+def resolve_results(
+    tasks: Sequence[NewTask], merged: Mapping[str, str], duplicates: Container[str] | None
+) -> dict[str, Any]:
+    """Tell the results of written calls whether they are duplicates, and which tasks will run for the merged ones.
+
+    `duplicates` has the ids that were stored already, or is None if that is unknown. Returns the results by call id.
+    """
     results = {}
+    uses_of_ids = Counter(task.task_id for task in tasks)
     for task in tasks:
-        if task.unique and (result := _unresolved.pop(task.task_id, None)) is not None:
+        result = _unresolved.pop((task.task_id, task.result_number), None)
+        if result is None:
+            continue
+        results[task.task_id] = result
+        if task.unique:
             result.id = merged.get(task.task_id, task.task_id)
             result.duplicate = result.id != task.task_id
-            results[task.task_id] = result
+        elif duplicates is not None and uses_of_ids[task.task_id] == 1:  # Otherwise it is unknown which one was kept.
+            result.duplicate = task.task_id in duplicates
     return results

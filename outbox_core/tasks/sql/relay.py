@@ -36,6 +36,7 @@ from outbox_core.errors import (
 )
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
+from outbox_core.tasks.sending.older_workers import check_tagged_calls
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.same_arguments import has_other_arguments
 from outbox_core.tasks.sending.storing import enqueue_tasks
@@ -358,6 +359,7 @@ def enqueue_relayed(store: Store, runtime: Runtime, calls: Sequence[NewTask], op
     effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
     stored = effects.enqueue(calls, opened.transaction)
     opened.on_commit(partial(hint_tasks, runtime.hints, calls, stored.at))
+    opened.on_commit(partial(check_tagged_calls, store, runtime.checks, calls))
     if copying := copying_results(calls, stored.merged):
         enqueue_tasks(store, runtime, copying, opened)
     return stored

@@ -1,4 +1,4 @@
-"""Store the broker messages of tasks with a limit, key or batch, and acknowledge them only then."""
+"""Store the broker messages that have tags or whose task has a limit, key or batch, and acknowledge them only then."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ from outbox_core.engine.dispatch.pool import PoolCall
 from outbox_core.tasks.internals import serializer_name
 from outbox_core.tasks.sending.received import Received
 from outbox_core.tasks.sending.routing import delivered_queue
+from outbox_core.tasks.sending.tags import SENT_TAGS, received_tags
 from outbox_core.tasks.serialization import encode_message
 from outbox_core.worker.celery.beat_calls import check_beat_call, is_from_beat
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.engine.dispatch.pool import Pool
 
@@ -55,7 +56,7 @@ class Intake:
             with suppress(Exception):  # Celery's handler reports a malformed message.
                 check_beat_call(task, request_fields(message, body))
         run_as_message = partial(handle, message, body, ack, *rest)
-        received = self._read(task, message, body) if self._must_store(task) else None
+        received = self._read(task, message, body) if self._must_store(task, message) else None
         if received is None:
             run_as_message()
             return
@@ -66,14 +67,14 @@ class Intake:
             if len(self._waiting) == 1:
                 self._submit()
 
-    def _must_store(self, task: Any) -> bool:
+    def _must_store(self, task: Any, message: Any) -> bool:
         service = self._consumer.outbox_service
         if service is None or service.dispatcher is None or task.name.startswith("outbox."):
             return False
         runtime = service.outbox.runtime
         bot_id = task_bot_id(task.name)
         handler = runtime.tasks.get(bot_id)
-        return bool((handler and handler.has_keys) or runtime.quotas(bot_id))
+        return bool((handler and handler.has_keys) or runtime.quotas(bot_id) or _tags_of(message))
 
     def _read(self, task: Any, message: Any, body: Any) -> Received | None:
         delivery = message.delivery_info or {}
@@ -86,7 +87,7 @@ class Intake:
                 self._report(task.name, "it is a broadcast", fields["id"])
                 return None
             serializer = serializer_name(message.content_type)
-            text = encode_message(fields, serializer, MAX_CANVAS_BYTES)
+            text = encode_message({**fields, SENT_TAGS: _tags_of(message)}, serializer, MAX_CANVAS_BYTES)
             return Received(task.name, fields["id"], queue, serializer, text)
         except Exception as error:  # noqa: BLE001 - Celery's handler reports a malformed message
             self._report(task.name, f"reading it raised {type(error).__name__}")
@@ -122,6 +123,10 @@ class Intake:
     def _report(self, name: str, reason: str, task_id: str = "") -> None:
         detail = f"task {name}: a broker message is not stored, because {reason}"
         checks_of(self._consumer.app).report(Check.MESSAGE_BYPASSES_OPTIONS, name, detail, example=task_id)
+
+
+def _tags_of(message: Any) -> Mapping[Any, Any]:
+    return received_tags(message.headers or {}, message.properties or {})
 
 
 def request_fields(message: Any, body: Any) -> dict[str, Any]:

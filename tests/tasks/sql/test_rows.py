@@ -57,6 +57,7 @@ NOT_CARRIED = {
     "kept_position",  # Only the call of an undo has this.
     "merged_calls",  # Calls are merged only in MongoDB.
     "chunks",  # They have rows of their own.
+    "result_number",  # It has a meaning only in the sender's process.
     "called_at",  # The relay works it out from the row's age.
 }
 
