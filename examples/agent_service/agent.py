@@ -67,7 +67,6 @@ def estimate(run_id: str, messages: list[Json]) -> int:  # noqa: ARG001 - it get
 
 @durable_task(bind=True, limit=[requests, tokens.using(cost=estimate), plan], **RETRIES)
 async def ask_model(self: AsyncDurableTask, run_id: str, messages: list[Json]) -> Json:
-    self.output.write("")  # This clears a failed attempt's text.
     async with self.lifespan.http.stream("POST", "/chat", json=messages) as response:
         if response.status_code == httpx.codes.TOO_MANY_REQUESTS:
             await self.ahold_limit(response.headers.get("Retry-After"), limit=requests)

@@ -101,7 +101,7 @@ def test_the_page_survives_a_retry_a_reload_and_a_lost_connection(site, page):
     site.open_gate("dropped")
     site.start_web()
     await_text(page, OUTLINE, "One, two, three, four, ", "Writing…")
-    assert requests[-1].all_headers()["last-event-id"] == "10"
+    assert requests[-1].all_headers()["last-event-id"] == "7"
 
     site.open_gate("finish")
     await_text(page, OUTLINE, "One, two, three, four, five.", "Done.")
@@ -122,8 +122,8 @@ def test_the_page_shows_that_a_run_has_failed_and_nothing_to_another_user(site, 
 
 def test_the_endpoint_checks_the_user_and_the_last_event_id(site):
     run = site.ask("refuse")
-    assert offsets(read(run)) == [1, 2, 3, 4]
-    assert offsets(read(run, last_event_id="1")) == [2, 3, 4]
+    assert offsets(read(run)) == [1, 2]
+    assert offsets(read(run, last_event_id="1")) == [2]
     assert read(run, last_event_id="999").text == 'event: end\ndata: "FAILURE"\n\n'
     assert [read(run, last_event_id=bad).status_code for bad in ("x", "-1", "1.5", "2" * 10, "9" * 30)] == [422] * 5
     assert read(run, user=4).status_code == 404

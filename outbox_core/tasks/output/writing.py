@@ -25,6 +25,7 @@ from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.output.buffers import Buffer
 from outbox_core.tasks.output.model import MAX_VALUE_BYTES, Entry
 from outbox_core.tasks.output.streams import stream_of, writer_of
+from outbox_core.tasks.sending.older_workers import check_older_workers
 from outbox_core.tasks.threads import value_in_run
 
 if TYPE_CHECKING:
@@ -222,6 +223,11 @@ class RunOutput:
         with suppress(SoftTimeLimitExceeded):
             self.flush()
         self.flush()
+
+    def check_workers(self) -> None:
+        """If the run has written, report the workers of an earlier release, which would not pass its stream on."""
+        if self._open is not None:
+            check_older_workers(self._task.app.outbox.store, self._run.runtime.checks, self._task.name, "writes output")
 
     def require_stored(self) -> None:
         """Flush, and raise the error for which accepted items could not be stored, if there is one."""

@@ -9,10 +9,11 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from outbox_core import Batch, ConfigurationError, DurableTask, EffectNotFoundError, InvalidInputError, OutputPage
 from outbox_core.engine.run.running import time_limits
-from outbox_core.errors import AccessDeniedError, RetryLater, WriteConflictError
+from outbox_core.errors import AccessDeniedError, OutboxWarning, RetryLater, WriteConflictError
 from outbox_core.testing import OutboxTest
 from tests.tasks.kit_apps import installed_app
 from tests.tasks.output.reading import OPERATOR, pages, shown, values
+from tests.tasks.test_tags import add_worker
 
 pytestmark = pytest.mark.promise("T35")
 
@@ -368,6 +369,17 @@ def test_a_task_whose_items_were_refused_fails_its_chord(app, kit, say, monkeypa
     result = chord([say.si("lost"), say.si()], say.si()).delay()
     kit.drain_and_run_all()
     assert result.state == "FAILURE"
+
+
+def test_worker_needs_upgrade_fires_only_for_a_task_that_writes(app, kit, say, recwarn):
+    add_worker(app, "old@host", is_old=True)
+    say.delay()
+    kit.drain_and_run_all()
+    assert not recwarn
+    result = say.delay("said")
+    with pytest.warns(OutboxWarning, match="writes output.*old@host"):
+        kit.drain_and_run_all()
+    assert result.successful()
 
 
 def test_a_batch_function_is_refused(app, kit):
