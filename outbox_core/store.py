@@ -324,6 +324,9 @@ class RetentionStore(Protocol):
     def to_review(self, now: datetime, limit: int, built_in: str = "") -> Sequence[StoredEffect]:
         """Return the done tasks whose retention may have ended, without their data. `built_in` selects one name."""
 
+    def chords_to_review(self, now: datetime, limit: int) -> Mapping[str, Sequence[str]]:
+        """Return the ids of the ended chords that hold tags and whose tasks may have expired, by tenant."""
+
     def event_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return a page of the tenants that may have drained events, in ascending order."""
 

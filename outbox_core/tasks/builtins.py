@@ -70,7 +70,7 @@ from outbox_core.engine.workflows.steps import DELIVER, Signal
 from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.engine.workflows.unread import report_unread_signals
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
-from outbox_core.tasks.canvas.backend import EXACT_ERROR
+from outbox_core.tasks.canvas.backend import CALLERS_TAGS, EXACT_ERROR
 from outbox_core.tasks.canvas.batches import held_calls
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
@@ -88,6 +88,7 @@ from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.producer import SENT_HEADERS, UNANSWERED, bounded_producer, with_producer
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.selection import can_run_stored
+from outbox_core.tasks.sending.tags import holds_tags
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.merged import COPY_RESULT, followed
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
@@ -193,10 +194,13 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
     failed = _first_failure(chord, succeeded=succeeded)
     if not succeeded and failed is None:
         return  # A replay has repaired it meanwhile.
+    if not chord.body:
+        raise DefinitiveError(f"the body of chord {chord_id} has expired with the chord's tasks")
     stored = decode_message(chord.body, self.app, self.app.conf.task_serializer)
     body = signature(stored["args"][0], app=self.app)
     if queue := _queue_of_other_service(self, chord, body):
         raise self.retry(queue=queue, countdown=0)
+    has_tags = body.task != RESUME and (CALLERS_TAGS in stored or holds_tags(body))
     keep = RUN_TTL
     shorter = ""
     if body.task == RESUME:
@@ -218,7 +222,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
             _fail_body(self, body, _dependency_error(self.app, failed), headers)
     if failed is not None:
         close_abandoned(run.store, head)
-    ended = ChordEnded(chord_id, succeeded, keep, head.round, shorter)
+    ended = ChordEnded(chord_id, succeeded, keep, head.round, shorter, has_tags)
     run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
 
 

@@ -35,8 +35,14 @@ class TaskData(Protocol):
     def expire(self, rows: Sequence[StoredEffect]) -> None:
         """Leave done tasks to the TTL index. Those whose calls could be stored again keep their ids for the week."""
 
+    def review_chords(self, chord_ids: Sequence[str], now: datetime) -> None:
+        """Remove the bodies of those ended chords that have no kept task. Postpone the review of the others."""
+
     def erase(self, rows: Sequence[StoredEffect], transaction: Transaction) -> Sequence[StoredEffect]:
         """Erase those that have ended, with the copies of their data. Returns them as they were."""
+
+    def erase_output(self, rows: Sequence[StoredEffect]) -> None:
+        """Remove these tasks' output, also from the streams that they share. `erase` includes this."""
 
     def give_places(self, places: Mapping[str, Place]) -> None:
         """Store the place of each of these effects that has none, so that its workflow leads to it."""

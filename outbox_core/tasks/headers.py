@@ -93,7 +93,10 @@ def common_headers(first: Mapping[str, Any], *others: Mapping[str, Any]) -> dict
 
 def inherited_headers(request: Any) -> dict[str, Any]:
     """Return the fields that tell a chord's check about a member: its short headers, id and name."""
-    headers = short_headers(custom_headers(vars(request))) if request.headers else {}
+    fields = vars(request)
+    if "immutable" in fields and "options" in fields:  # Celery has made it from the signature of a task that never ran.
+        fields = request.options.get("headers") or {}
+    headers = short_headers(custom_headers(fields)) if request.headers else {}
     return {**as_fields(headers), MEMBER: [request.id, request.get("task")]}
 
 

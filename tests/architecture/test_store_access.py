@@ -25,6 +25,7 @@ def test_the_calls_of_retention_and_demand_that_span_tenants_are_listed():
     assert {name for name, member in members.items() if isinstance(member, property)} == {"leases", "retention"}
     assert set(port_methods(RetentionStore)) == {
         "to_review",  # Ids, names and times. Each task is then changed through its tenant's handle.
+        "chords_to_review",  # Ids alone, and likewise.
         "event_tenants",  # Tenants' names alone.
         "prune_events",  # Only the tenant that is named.
     }

@@ -62,3 +62,17 @@ def test_a_task_that_release_0_6_has_erased_loses_its_tags_and_output(mongo_harn
     database["task_output"].insert_one({"_id": f"{task['_id']}|1", "tenant_id": "default", "items": ["secret"]})
     assert find(tags=USER).change("erase", **OPERATOR).settled == 1
     assert (ids(find(tags=USER)), database["task_output"].count_documents({})) == ([], 0)
+
+
+def test_erasing_again_removes_the_output_of_an_untagged_task_that_release_0_6_has_erased(mongo_harness, find):
+    database = mongo_harness.database
+    task = row(mongo_harness.now(), "export", **DONE, erased=True, members=[["chord", "export"]])
+    database["trigger_effects"].insert_one(task)
+    pages = {
+        f"{task['_id']}|1|1": {"task_id": task["event_id"], "items": ["secret"]},
+        "default|#task|caller|1|1": {"task_id": task["event_id"], "items": ["secret"]},
+        "default|#task|caller|1|2": {"task_id": "caller", "items": ["kept"]},
+    }
+    database["task_output"].insert_many({"_id": key, "tenant_id": "default", **page} for key, page in pages.items())
+    find(task["event_id"]).change("erase", **OPERATOR)
+    assert [page["items"] for page in database["task_output"].find().sort("_id")] == [[], ["kept"]]

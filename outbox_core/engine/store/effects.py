@@ -35,6 +35,7 @@ from outbox_core.engine.store.reclaiming import Reclaiming
 from outbox_core.engine.store.revocations import Revocations
 from outbox_core.engine.workflows.chords import without_needless_checks
 from outbox_core.engine.workflows.chords_mongo import Chords
+from outbox_core.engine.workflows.stand_ins import continued_retention
 from outbox_core.engine.workflows.steps_codec import WORKFLOW_FIELDS
 from outbox_core.engine.workflows.undos_mongo import UndoWrites
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
@@ -147,7 +148,8 @@ class MongoEffectStore(
         by_id = {task_key(task.tenant_id, task.task_id): (task, position) for task, position in successors}
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
         fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
-        fields += ["origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS, TAGS, *STREAM_FIELDS]
+        fields += ["bot_id", "origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS]
+        fields += [TAGS, *STREAM_FIELDS]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
@@ -160,6 +162,7 @@ class MongoEffectStore(
                 successor = self._continued(old, document, transaction) | inherited_deadline(old, document)
                 successor |= continued_tags(old, document)
                 successor |= continued_stream(old, successor)
+                successor |= continued_retention(old, successor)
                 if old.get("origin"):
                     successor["origin"] = {**old["origin"], "dependent": False, "provisional": False}
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)

@@ -74,6 +74,8 @@ class ChordEnded:
     """The round that has ended; see `ChordHead.round`."""
     body: str = ""
     """A replacement for the stored body, or "" to keep it."""
+    has_tags: bool = False
+    """Whether the body holds tags. Workers then remove it once none of the chord's tasks is kept."""
 
 
 @dataclass(frozen=True, slots=True)

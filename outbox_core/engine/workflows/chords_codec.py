@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 
-from outbox_core.common.limits import RUN_TTL
+from outbox_core.common.limits import RUN_TTL, SHORTEST_RETENTION
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.workflows.chord_writes import (
@@ -76,8 +76,12 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
             # The upsert inserts only if the chord has expired, or if the member has not been added to it yet.
             on_insert = {"task_id": write.task_id, "expires_at": now + RUN_TTL}
             yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, write.task_id), _part_values(write), on_insert)
-        case ChordEnded(_, succeeded, keep, round_id, body):
-            ended = {"succeeded" if succeeded else "failed": True, **({"ended_round": round_id} if round_id else {})}
+        case ChordEnded(_, succeeded, keep, round_id, body, has_tags):
+            ended: dict[str, Any] = {"succeeded" if succeeded else "failed": True}
+            if round_id:
+                ended["ended_round"] = round_id
+            if has_tags:
+                ended["review_at"] = now + SHORTEST_RETENTION
             yield ChordUpdate(chord_id, own_key, {**ended, "body": body} if body else ended, {})
             yield ChordUpdate(chord_id, None, {"expires_at": now + keep}, {})
         case ChordReopened(_, round_id, members):

@@ -107,7 +107,7 @@ class TaskEraser:
             if self.dry_run:
                 report += SettleReport(settled=len(new))
             else:
-                self._changer.erase_copies([task for task in page if _is_fully_erased(task)])
+                self._changer.erase_again([task for task in page if _is_fully_erased(task)])
                 report += self._changer.change(new)
         for task in tasks:
             self.leftovers.remove(task.effect_id)
@@ -159,7 +159,7 @@ class TaskEraser:
 
 
 def _is_fully_erased(task: StoredEffect) -> bool:
-    """Release 0.6.0 leaves a task's tags and output, so a task that still has tags is erased again."""
+    """Release 0.6.0 leaves a task's tags, so a task that still has tags is erased again."""
     return task.is_erased and task.tag_entries is None
 
 

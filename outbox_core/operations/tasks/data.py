@@ -14,6 +14,7 @@ from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored_queues import is_queue_name
 from outbox_core.engine.workflows.ending import ending_relatives
+from outbox_core.engine.workflows.stand_ins import KEPT_AS
 from outbox_core.engine.workflows.undo_data import UNDONE_RENEWAL, uncalled_undos
 from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.errors import InvalidInputError
@@ -123,6 +124,12 @@ class DataChanger:
         count = retry_transaction(tenant, self._runtime, write)
         return replace(report, settled=count, taken=len(rows) - count)
 
+    def erase_again(self, tasks: Sequence[StoredEffect]) -> None:
+        """Remove what erased tasks may have left: their copies, and their output if release 0.6.0 has erased them."""
+        self.erase_copies(tasks)
+        for tenant_id, own in by_tenant(tasks).items():
+            self._store.tenant(tenant_id).task_data.erase_output(own)
+
     def erase_copies(self, work: Sequence[StoredEffect]) -> None:
         """Remove what ended work has outside MongoDB: its receipts, and its results in another backend."""
         if self._receipts is not None:
@@ -154,18 +161,19 @@ class Retention:
         now = self._store.maintenance.now()
         self._keep_undone(now)
         rows = self._review_page(now)
+        has_chords = self._review_chords(now)
         if self._keep_failed:
             self._discard(now, now - self._keep_failed)
-        return 0.0 if rows or self._after else _IDLE_S * self._runtime.entropy.jitter()
+        return 0.0 if rows or has_chords or self._after else _IDLE_S * self._runtime.entropy.jitter()
 
     def review_wide_groups(self) -> float:
-        """Replaces `step` unless `is_used`. MongoDB would expire a call of STORE_CALLS, but not its chunks."""
+        """Replaces `step` unless `is_used`. MongoDB would leave the chunks of STORE_CALLS, and the tags in chords."""
         clock = self._runtime.clock
         if clock.monotonic() < self._groups_due_at:
             return math.inf
         now = self._store.maintenance.now()
         self._keep_undone(now)
-        if self._review_page(now, STORE_CALLS):
+        if self._review_page(now, STORE_CALLS) or self._review_chords(now):
             return 0.0
         self._groups_due_at = clock.monotonic() + SHORTEST_RETENTION.total_seconds()
         return math.inf
@@ -193,12 +201,23 @@ class Retention:
             self._review(self._store.tenant(tenant_id), some, now)
         return rows
 
+    def _review_chords(self, now: datetime) -> bool:
+        """Review a page of the chords that hold tags, and return whether there were any."""
+        due = self._store.maintenance.retention.chords_to_review(now, _SCANNED_ROWS)
+        for tenant_id, chord_ids in due.items():
+            self._store.tenant(tenant_id).task_data.review_chords(chord_ids, now)
+        return bool(due)
+
     def _keep(self, name: str) -> timedelta:
         handler = self._runtime.tasks.get(name)
         return handler.keep if handler else DONE_TTL
 
+    def _keep_of(self, task: StoredEffect) -> timedelta:
+        kept_as = task.trace_entry(KEPT_AS)
+        return self._keep(kept_as if self._runtime.tasks.get(kept_as) else task.name)
+
     def _review(self, tenant: TenantStore, rows: Sequence[StoredEffect], now: datetime) -> None:
-        ended = {row.effect_id for row in rows if row.done_at and row.done_at + self._keep(row.name) <= now}
+        ended = {row.effect_id for row in rows if row.done_at and row.done_at + self._keep_of(row) <= now}
         ended -= tenant.task_data.needed(rows, (*UNFINISHED, State.FAILED))
         tenant.task_data.expire([row for row in rows if row.effect_id in ended])
         tenant.task_data.review_again([row for row in rows if row.effect_id not in ended], now + SHORTEST_RETENTION)

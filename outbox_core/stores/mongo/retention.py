@@ -22,6 +22,7 @@ from outbox_core.stores.mongo.event_search import MongoEventSearch
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.run_records import MongoRunRecords
 from outbox_core.stores.mongo.subscriptions import SubscriptionHistory
+from outbox_core.stores.mongo.task_data.chord_bodies import chords_to_review
 from outbox_core.stores.mongo.task_data.expiring import tasks_to_review
 from outbox_core.telemetry.metrics import sequence_or_zero
 
@@ -48,6 +49,9 @@ class MongoRetention:
 
     def to_review(self, now: datetime, limit: int, built_in: str = "") -> Sequence[StoredEffect]:
         return tasks_to_review(self._database, now, limit, built_in)
+
+    def chords_to_review(self, now: datetime, limit: int) -> Mapping[str, Sequence[str]]:
+        return chords_to_review(self._database, now, limit)
 
     def event_tenants(self, after: str, limit: int) -> Sequence[str]:
         cursors = self._database.get_collection("trigger_cursors", codec_options=TOLERANT)

@@ -12,14 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 from kombu.exceptions import DecodeError
 
-from outbox_core.common.tags import TAGS
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.workflows.places import stored_place
 from outbox_core.errors import InvalidInputError, OutboxError
-from outbox_core.tasks.canvas.backend import CALLERS_TAGS
 from outbox_core.tasks.canvas.plans import listed, unfold
 from outbox_core.tasks.canvas.signatures import chord_mark
-from outbox_core.tasks.sending.tags import OWN_TAGS
 from outbox_core.tasks.serialization import decode_message, encode_message, serializer_name, without_signatures
 
 if TYPE_CHECKING:
@@ -47,20 +44,14 @@ def shorter_message(task: DurableTask, run: ClaimedTask) -> str:
 
 
 def shorter_body(app: Any, chord: Chord) -> str:
-    """Return a chord's body without its tags and the rest of its chain, which the body's call has.
-
-    A chord can outlast the retention of its tasks, and their tags must not.
-    """
-    if is_large(chord.body):
+    """Return a chord's body without the rest of its chain, which the body's call has."""
+    if not chord.head.has_predecessor or is_large(chord.body):
         return ""
     usual_serializer = app.conf.task_serializer
     with suppress(InvalidInputError, DecodeError):
         stored = decode_message(chord.body, app, usual_serializer)
-        options = stored["args"][0]["options"]
-        removed = [stored.pop(CALLERS_TAGS, None), options.pop(TAGS, None), options.pop(OWN_TAGS, None)]
-        if chord.head.has_predecessor and _are_many(options.get("chain")):
-            removed.append(options.pop("chain"))
-        if any(removed):
+        chain = stored["args"][0]["options"].pop("chain", None)
+        if _are_many(chain):
             return encode_message(stored, serializer_name(chord.body, app, usual_serializer), len(chord.body))
     return ""
 

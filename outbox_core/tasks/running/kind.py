@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.job import Job
+from outbox_core.engine.workflows.stand_ins import KEPT_AS
 from outbox_core.tasks.running.claimed import check_task, run_task, run_tasks
 
 if TYPE_CHECKING:
@@ -32,8 +33,9 @@ class Calls:
     def set_policy(self, runtime: Runtime, job: Job) -> None:
         """Copy the task's retention, and the time limit of a transactional task."""
         handler = runtime.tasks.get(job.effect.name)
-        if handler is not None and handler.keep < DONE_TTL:
-            job.keep = handler.keep
+        kept_as = runtime.tasks.get(job.effect.trace.get(KEPT_AS, "")) or handler
+        if kept_as is not None and kept_as.keep < DONE_TTL:
+            job.keep = kept_as.keep
         if handler is not None and handler.transactional:
             job.transaction_limit = runtime.limits.transactional_time_limit
 

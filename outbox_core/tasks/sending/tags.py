@@ -82,7 +82,7 @@ def given_tags(options: Mapping[str, Any]) -> dict[str, str]:
     return given
 
 
-def holds_tags(signature: Mapping[str, Any]) -> bool:
+def holds_tags(signature: dict[str, Any]) -> bool:
     """Return whether a signature has tags, or one that it contains, that follows it or whose chord it is in."""
     every = map(options_of, unfold([signature]))
     return any(_given_dicts(options) or (options.get("chord") and holds_tags(options["chord"])) for options in every)

@@ -116,6 +116,7 @@ def _erase_tasks(scene, actor):
     for page in (["failed"], ["member-0", "member-1"]):
         rows = [_task(scene, task_id) for task_id in page]
         changer.change([StoredEffect(row) for row in rows if not row.get("erased")])
+    actor.faulty.tenant(scene.tenant).task_data.erase_output([StoredEffect(_task(scene, "failed"))])  # As if by id.
 
 
 def _results_are_forgotten(scene):
@@ -209,6 +210,9 @@ def _old_tasks(scene):
     }
     for task_id, fields in changes.items():
         scene.harness.change(EFFECTS, _task(scene, task_id)["_id"], **fields)
+    chord = {"_id": f"{scene.tenant}|tagged|#", "tenant_id": scene.tenant, "chord_id": "tagged", "succeeded": True}
+    times = {"review_at": long_ago, "expires_at": scene.harness.now() + 100 * HOUR}
+    scene.harness.store.database["chords"].insert_one({**chord, **times, "body": MARKER, "related": ["expired"]})
 
 
 def _end_retention(_scene, actor):
@@ -225,6 +229,8 @@ def _only_needed_tasks_are_kept(scene):
         yield "the next review was not postponed"
     if MARKER in repr(kept):
         yield "a task that keeps its id has kept its data"
+    if MARKER in repr(scene.raw("chords")):
+        yield "a chord has kept its tags after its tasks"
     yield from _audited_once(scene, "dead-letter:discarded")
 
 

@@ -40,6 +40,7 @@ READS = frozenset(
         "tenant_data.counts",
         "tenant_data.effects",
         "retention.to_review",
+        "retention.chords_to_review",
         "retention.event_tenants",
         "staged.exist",
         "staged.waiting",

@@ -27,6 +27,7 @@ from outbox_core.engine.store.protocols import CallKeys, Settled
 from outbox_core.engine.workflows.chord_writes import ChordEnded, ChordStarted
 from outbox_core.engine.workflows.chords import CHECK, check_call
 from outbox_core.engine.workflows.places import Place
+from outbox_core.engine.workflows.stand_ins import KEPT_AS
 from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Undo
 from outbox_core.errors import (
     BoardNotFoundError,
@@ -663,6 +664,8 @@ ATTACKS: dict[str, Attack] = {
     ),
     "task_data.expire": (lambda acme, v: acme.task_data.expire(v.effects(state="done")), None),
     "task_data.erase": (lambda acme, v: _in_transaction(acme, lambda t: acme.task_data.erase(v.effects(), t)), []),
+    "task_data.review_chords": (lambda acme, _: acme.task_data.review_chords(["theirs"], EPOCH), None),
+    "task_data.erase_output": (lambda acme, v: acme.task_data.erase_output(v.effects()), None),
     "task_data.erase_own_tasks": (lambda acme, _: acme.task_data.erase_own_tasks(), None),
     "task_data.forget_failures": (lambda acme, _: acme.task_data.forget_failures([_FAILED]), None),
     "tenant_data.unfinished": (lambda acme, _: acme.tenant_data.unfinished(), 0),
@@ -763,7 +766,7 @@ def test_retention_prunes_only_the_events_of_the_named_tenant(harness):
 def test_retention_reads_no_arguments_or_results_across_tenants(harness):
     Victim(harness).add_ended_tasks()
     rows = harness.store.maintenance.retention.to_review(harness.now(), 10)
-    assert {field for row in rows for field in row.document} == {
+    assert {field for row in rows for field in row.document} - {"trace"} == {
         "_id",
         "tenant_id",
         "event_id",
@@ -771,6 +774,7 @@ def test_retention_reads_no_arguments_or_results_across_tenants(harness):
         "done_at",
         "members",
     }
+    assert {entry for row in rows for entry in row.document.get("trace", ())} <= {KEPT_AS}
 
 
 def test_releasing_deliveries_moves_only_those_of_its_tenant_and_subscription(harness):

@@ -19,7 +19,9 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
 from outbox_core.engine.store.results_codec import RESULTS, result_key
 from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update
+from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, ERASED_MESSAGE, WITH_MESSAGE
+from outbox_core.stores.codec.output import OUTPUT
 from outbox_core.stores.mongo.client import estimated_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
@@ -62,7 +64,7 @@ class ErasingTasks(NeededTasks):
             ended = list(map(StoredEffect, self._effects.find(query, hint=BY_ID, session=session)))
             if not ended:
                 return ended
-            erase_output(self._database, ended)
+            self.erase_output(ended)
             discarded = edge_filter(DISCARD, self._tenant, [row.effect_id for row in ended])
             discard = edge_update(DISCARD, TransitionValues(outcome=DISCARDED))
             self._effects.update_many(discarded, discard, hint=BY_ID, session=session)
@@ -75,6 +77,18 @@ class ErasingTasks(NeededTasks):
             self._delete_key_counters(ended, transaction)
             self._delete_chunks(holders, max(task.updated_at or EPOCH for task in tasks), transaction)
         return ended
+
+    def erase_output(self, rows: Sequence[StoredEffect]) -> None:
+        tasks = [row for row in rows if row.tenant_id == self._tenant]
+        if not tasks:
+            return
+        with translated():
+            erase_output(self._database, tasks)
+            # An erased task no longer names the stream that it has shared, so its pages are searched for.
+            if task_ids := [task.task_id for task in tasks if task.is_erased and (task.members or task.place)]:
+                pages = {**prefix_range(join_key(self._tenant, "")), "task_id": {"$in": task_ids}}
+                with pymongo.timeout(SCAN_S):
+                    self._database[OUTPUT].update_many(pages, {"$set": {"items": []}})
 
     def _erase_accumulated(self, rows: Sequence[StoredEffect], transaction: Transaction) -> list[StoredEffect]:
         """Erase the calls of `outbox.accumulate` that have copied these tasks' results, also through nested groups."""

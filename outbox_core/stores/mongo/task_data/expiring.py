@@ -10,6 +10,7 @@ from outbox_core.engine.model.effect import STORE_CALLS
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.workflows.stand_ins import KEPT_AS
 from outbox_core.engine.workflows.undo_data import UNDONE_RENEWAL
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
 from outbox_core.stores.mongo.client import TOLERANT
@@ -48,6 +49,7 @@ _RELATIONS = [
     "place",
     "debounce_key",
     "undone_by",
+    f"trace.{KEPT_AS}",
 ]
 
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_key
-from outbox_core.common.payload import stored_ids
+from outbox_core.common.limits import MAX_COMMAND_ROWS
+from outbox_core.common.pages import pages_of
+from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.engine.model.effect import ACCUMULATE
 from outbox_core.engine.model.outcomes import DELIVERED
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.workflows.chords_codec import chord_key
-from outbox_core.engine.workflows.places import Place, root_key
+from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.task_data.base import DONE, TaskCollections, chord_ids_of
 from outbox_core.stores.mongo.transactions import session_of
@@ -22,19 +25,23 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.stores.mongo.task_data.base import Document
 
+_HEAD_FIELDS = ("chord_id", "expires_at", "succeeded", "related", "place")
+_MAX_DEPTH = 20
+"""A chord that is nested deeper is assumed to await a retry."""
+
 
 class NeededTasks(TaskCollections):
     """The methods of `TaskData` that only read."""
 
     def needed(self, rows: Sequence[StoredEffect], states: Collection[State]) -> set[str]:
-        wanted = {"tenant_id": self._tenant, "state": {"$in": [state.value for state in states]}}
+        wanted = self._in_states(states)
         with translated():
             open_chords = self._open_chords(rows, wanted)
             keys = {row.effect_id: _canvas_keys(row) for row in rows}
             every = {key for own in keys.values() for key in own}
             found = self._values("related", every, wanted, **{"$exists": True})
             found |= self._values("_id", every, wanted)
-            unfinished = {**wanted, "state": {"$in": [state.value for state in UNFINISHED]}}
+            unfinished = self._in_states(UNFINISHED)
             debounced = self._values(
                 "unique_key", filter(None, (row.debounce_key for row in rows)), unfinished, **{"$gt": ""}
             )
@@ -47,12 +54,14 @@ class NeededTasks(TaskCollections):
             or row.debounce_key in debounced
         } | self._with_undo_in(rows, states)
 
+    def _in_states(self, states: Collection[State]) -> Document:
+        return {"tenant_id": self._tenant, "state": {"$in": [state.value for state in states]}}
+
     def _with_undo_in(self, rows: Sequence[StoredEffect], states: Collection[State]) -> set[str]:
         """Return the ids of the tasks whose call of `outbox.undo` is in one of these states."""
         undo_keys = {row.effect_id: task_key(self._tenant, row.undone_by) for row in rows if row.undone_by}
-        wanted = {"tenant_id": self._tenant, "state": {"$in": [state.value for state in states]}}
         with translated():
-            found = self._values("_id", undo_keys.values(), wanted)
+            found = self._values("_id", undo_keys.values(), self._in_states(states))
         return {effect_id for effect_id, undo_key in undo_keys.items() if undo_key in found}
 
     def not_erasable(self, rows: Sequence[StoredEffect]) -> set[str]:
@@ -105,24 +114,57 @@ class NeededTasks(TaskCollections):
         return {row.effect_id for row in done if chord_ids_of([row]) & {chords.get(key) for key in found}}
 
     def _open_chords(self, rows: Sequence[StoredEffect], wanted: Document) -> set[str]:
-        ids = [chord_key(self._tenant, chord_id) for chord_id in chord_ids_of(rows)]
-        heads = (
-            list(self._chords.find({"_id": {"$in": ids}}, ["chord_id", "expires_at", "succeeded", "related"]))
-            if ids
-            else []
-        )
+        heads = self._heads(chord_ids_of(rows))
         bodies = {
             head["_id"]: {task_key(self._tenant, one) for one in stored_ids(head.get("related"))} for head in heads
         }
         waiting = self._values("_id", (key for own in bodies.values() for key in own), wanted)
+        unfinished = {head["chord_id"] for head in heads if not head.get("expires_at") or bodies[head["_id"]] & waiting}
         awaits_retry = State.FAILED.value in wanted["state"]["$in"]
-        return {
-            head["chord_id"]
-            for head in heads
-            if not head.get("expires_at")
-            or bodies[head["_id"]] & waiting
-            or (awaits_retry and not head.get("succeeded"))
-        }
+        return unfinished | self._retriable(heads, wanted) if awaits_retry else unfinished
+
+    def _heads(self, chord_ids: Iterable[str]) -> list[Document]:
+        """Return the documents of the chords themselves."""
+        ids = [chord_key(self._tenant, chord_id) for chord_id in chord_ids]
+        return list(self._chords.find({"_id": {"$in": ids}, "tenant_id": self._tenant}, _HEAD_FIELDS)) if ids else []
+
+    def _retriable(self, heads: Sequence[Document], wanted: Document, depth: int = 0) -> set[str]:
+        """Return the ids of the failed chords that can still succeed, through a task that matches `wanted`.
+
+        That task is an unsuccessful member, or leads to one, or is in the workflow whose retry would run one again.
+        """
+        failed = {head["chord_id"]: head for head in heads if head.get("expires_at") and not head.get("succeeded")}
+        if not failed or depth > _MAX_DEPTH:
+            return set(failed)
+        unsuccessful = {"tenant_id": self._tenant, "member": True, "succeeded": {"$ne": True}}
+        query = {**unsuccessful, "chord_id": {"$in": list(failed)}}
+        keys: dict[str, set[str]] = defaultdict(set)
+        for member in self._chords.find(query, ["chord_id", "task_id"], hint="by_chord"):
+            task_id = stored_text(member, "task_id")
+            keys[member["chord_id"]] |= {task_id, task_key(self._tenant, task_id)}
+        member_keys = [key for own in keys.values() for key in own]
+        for chord_id, own in keys.items():
+            place = stored_place(failed[chord_id].get("place")) or Place()
+            own |= {root_key(place.root), task_key(self._tenant, place.root), task_key(self._tenant, place.parent)}
+        found: set[str] = set()
+        for page in pages_of([key for own in keys.values() for key in own], MAX_COMMAND_ROWS):
+            found |= self._values("_id", page, wanted) | self._values("related", page, wanted, **{"$exists": True})
+        inner = self._chords_before(member_keys)
+        retriable = self._retriable(inner, wanted, depth + 1)
+        for head in inner:
+            if head["chord_id"] in retriable or not head.get("expires_at"):
+                found.update(stored_ids(head.get("related")))
+        # A chord without an unsuccessful member has been repaired, and is about to end again.
+        return {chord_id for chord_id in failed if chord_id not in keys or keys[chord_id] & found}
+
+    def _chords_before(self, task_ids: Sequence[str]) -> list[Document]:
+        """Return the chords that have not succeeded, and have one of these tasks in their bodies."""
+        query = {"tenant_id": self._tenant, "succeeded": {"$ne": True}}
+        return [
+            head
+            for page in pages_of(task_ids, MAX_COMMAND_ROWS)
+            for head in self._chords.find({**query, "related": {"$in": page, "$exists": True}}, _HEAD_FIELDS)
+        ]
 
 
 def _chords_with_results(rows: Iterable[StoredEffect]) -> set[str]:

@@ -12,6 +12,7 @@ from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.task_data.base import DONE
+from outbox_core.stores.mongo.task_data.chord_bodies import ChordBodies
 from outbox_core.stores.mongo.task_data.erasing import ErasingTasks
 from outbox_core.stores.mongo.task_data.expiring import ExpiringTasks
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
 
 
-class MongoTenantTasks(ErasingTasks, ExpiringTasks):
+class MongoTenantTasks(ErasingTasks, ExpiringTasks, ChordBodies):
     """One tenant's `TaskData` on MongoDB."""
 
     def move(self, rows: Sequence[StoredEffect], queue: str, transaction: Transaction) -> int:
