@@ -47,7 +47,9 @@ def _with_progress(reads: Iterator[Filled[PageT, RowT]], *, hidden: bool) -> Fil
     if filled.stopped_early:
         is_hidden = hidden or not sys.stderr.isatty()
         with ctrl_c() as stopping, progress_bar("search", lambda: None, hidden=is_hidden) as progress:
-            while filled.stopped_early and not stopping():
+            while not stopping():
                 progress(_Progress(filled.looked))
                 filled = next(reads)
+                if not filled.stopped_early:
+                    break
     return filled
