@@ -82,11 +82,11 @@ def test_a_whole_run_replaces_every_figure_and_machine(tmp_path: Path, monkeypat
 
 
 def test_a_template_waits_for_all_its_cases_and_names_a_missing_figure() -> None:
-    waiting = {"undo-waiting": case({"longest_wait": [1.0, 2.0, 9.0]})}
-    assert filled(waiting) == {}
-    text = filled(waiting | {"undo-calling": case({})})["undos"]
-    assert "| A signal | 2.00 |" in text
-    assert f"| A task with an undo of its own | {NOT_MEASURED} |" in text
+    trips = {"distance-trips": case({"outbox": {"Call to start": [1.0, 2.0, 9.0]}})}
+    assert filled(trips) == {}
+    text = filled(trips | {"distance-busy": case({})})["distance"]
+    assert "| Call to start | 2 |" in text
+    assert f"| `step.call` in 96 tenants | {NOT_MEASURED} |" in text
 
 
 def test_the_page_shows_only_cases_that_exist() -> None:
