@@ -107,7 +107,7 @@ class TaskScan:
     tags: tuple[str, ...] = ()
     """The entries that a task must all have, from `tag_entries`. The first one is looked up in the index."""
     by_due_time: bool = False
-    """Whether to find a tag's waiting, or else its scheduled, tasks by their due time. Each read sorts them all."""
+    """Whether its order, and its times, are those at which a tag's waiting, or else its scheduled, tasks are due."""
     index_pending: bool = False
     """Whether the index that suits it best is not built yet, so that it reads among all tasks."""
 
@@ -132,6 +132,10 @@ class TaskScan:
     def _may_find_matches(self) -> bool:
         has_name = bool(self.subscribed) if self.name is None else self.name in self.subscribed
         return has_name and not _ONLY_OF_CALLS.issuperset(self.states)
+
+    def position_of(self, task: StoredEffect) -> TaskPosition:
+        """Return the position of a task that it has found."""
+        return TaskPosition(task.not_before or EPOCH, task.effect_id) if self.by_due_time else TaskPosition.of(task)
 
     def has_kind_of(self, effect: StoredEffect) -> bool:
         """Return whether an effect is of one of its kinds."""

@@ -184,8 +184,7 @@ def test_a_page_for_one_tag_reads_under_200_keys_whether_its_state_is_rare_or_co
     own = fields.pop(state)
     fields.pop("running", None)
     others = [one for kinds in fields.values() for one in kinds]
-    # Only the clock tells waiting from scheduled, and the running calls are told by reading all claims.
-    rare, common = {"waiting": (52, 300), "scheduled": (52, 300), "running": (5, 55)}.get(state, (120, 300))
+    rare, common = (5, 55) if state == "running" else (120, 300)  # The running calls are told by reading all claims.
     cases = {"rare": (own, rare, 110 * len(others)), "common": (own, common, len(others))}
     if len(own) > 1:
         cases |= {f"only-{number}-": ([kind], common, 0) for number, kind in enumerate(own)}
@@ -194,7 +193,9 @@ def test_a_page_for_one_tag_reads_under_200_keys_whether_its_state_is_rare_or_co
         oldest_first = [*islice(cycle(kinds), matching), *islice(cycle(others), other)]
         for number, kind in enumerate(oldest_first):
             changed = now - DAY + timedelta(seconds=number)
-            calls.append(row(now, f"{tag}{number}", **given(case=tag), **kind, updated_at=changed))
+            is_later = "not_before" in kind and kind.get("state") != "blocked"
+            due = {"not_before": changed + 2 * DAY if is_later else changed}
+            calls.append(row(now, f"{tag}{number}", **given(case=tag), **(kind | due), updated_at=changed))
     mongo_harness.database["trigger_effects"].insert_many(calls)
     for tag, (_, matching, _) in cases.items():
         query = outbox_on(mongo_harness).find_tasks(tags={"case": tag}, state=state, top=tag == "rare")
@@ -204,6 +205,20 @@ def test_a_page_for_one_tag_reads_under_200_keys_whether_its_state_is_rare_or_co
         assert [task.task_id for task in first.tasks] == newest_first[:50]
         assert not first.next_after or [task.task_id for task in second.tasks] == newest_first[50:100]
         assert max(keys, later_keys) < 200, tag
+
+
+@pytest.mark.parametrize(("state", "sign"), [("waiting", -1), ("scheduled", 1)])
+def test_the_pages_of_a_tag_have_each_waiting_or_scheduled_call_once_by_due_time(harness, outbox, state, sign):  # noqa: F811
+    now = harness.now()
+    due = {f"c{number}": now + sign * DAY * (1 + number % 3) for number in range(9)}
+    for name, at in due.items():
+        harness.put_raw("trigger_effects", row(now, name, **given(user="42"), not_before=at))
+    query = outbox.find_tasks(tags=USER, state=state)
+    pages = [query.page(limit=2)]
+    while pages[-1].next_after:
+        pages.append(query.page(limit=2, after=pages[-1].next_after))
+    listed = [task.task_id for page in pages for task in page.tasks]
+    assert listed == sorted(due, key=lambda name: (due[name], name), reverse=True)
 
 
 def test_a_page_for_one_tag_does_not_read_the_claims_of_other_tags(mongo_harness):

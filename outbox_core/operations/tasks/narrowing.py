@@ -23,9 +23,6 @@ _SIZES = (60, 1_000, 10_000)
 _TAG_SAMPLE = 1_000
 """The index keys that are read for each of several tags, to find the rarest."""
 
-_FEW_BY_DUE_TIME = 55
-"""A page sorts a tag's waiting or scheduled tasks if they are fewer than this."""
-
 _RECENT = timedelta(seconds=10)
 """A task that changes while the candidates are read can be missed, so a change still scans the latest ones."""
 
@@ -73,16 +70,14 @@ def with_rarest_tag_first(search: Search, scan: TaskScan) -> TaskScan:
     return replace(scan, tags=tuple(sorted(scan.tags, key=frequency))) if len(scan.tags) > 1 else scan
 
 
-def by_due_time_if_few(search: Search, scan: TaskScan) -> TaskScan:
-    """Return the scan, changed to look up a tag's waiting or scheduled tasks by their due time if they are few.
+def in_page_order(scan: TaskScan) -> TaskScan:
+    """Return the scan, ordered by due time if it lists all of a tag's waiting or scheduled tasks.
 
-    A scheduled task becomes a waiting one without a write, so no index has either kind alone in the order of a list.
+    A scheduled task becomes a waiting one without a write, so no index has either kind alone in the order of changes.
     """
-    if not scan.tags or scan.states not in {(TaskState.WAITING,), (TaskState.SCHEDULED,)}:
-        return scan
-    by_due_time = replace(scan, by_due_time=True)
-    at_any_time = replace(by_due_time, since=None, until=None, after=None)
-    return by_due_time if search.has_fewer(at_any_time, _FEW_BY_DUE_TIME) else scan
+    is_told_by_time = scan.states in {(TaskState.WAITING,), (TaskState.SCHEDULED,)}
+    has_times = scan.since is not None or scan.until is not None
+    return replace(scan, by_due_time=bool(scan.tags) and is_told_by_time and not has_times)
 
 
 def started_among(search: Search, scan: TaskScan) -> frozenset[str] | None:

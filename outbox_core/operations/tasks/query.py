@@ -41,7 +41,7 @@ from outbox_core.operations.tasks.data import DataChanger, require_queue
 from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import TaskPage, stored_task
-from outbox_core.operations.tasks.narrowing import started_among, with_rarest_tag_first
+from outbox_core.operations.tasks.narrowing import in_page_order, started_among, with_rarest_tag_first
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.operations.tasks.reading import MILLISECOND, SEARCHED_ROWS, TaskReader
 from outbox_core.operations.tasks.selecting import (
@@ -122,10 +122,11 @@ class TaskQuery:
     def page(self, *, after: str = "", limit: int = 50) -> TaskPage:
         """Return up to `limit` tasks, the latest change first. `after` is the previous page's `next_after`.
 
+        A tag's waiting or scheduled tasks are instead ordered by when they are due, the latest first.
         A selective filter ends a page within half a second, so follow the cursor even if the page is short.
         """
         require_limit(limit)
-        scan = replace(self._scan_now(), after=_parse_cursor(after))
+        scan = in_page_order(replace(self._scan_now(), after=_parse_cursor(after)))
         deadline = self._runtime.clock.monotonic() + SEARCH_S
         rows: list[StoredEffect] = []
         looked = 0
@@ -139,7 +140,7 @@ class TaskQuery:
         full = len(rows) > limit and not self._ids
         if full:
             del rows[limit:]
-            position = TaskPosition.of(rows[-1])
+            position = scan.position_of(rows[-1])
         rows = [row.with_started(scan.started) for row in (*self._reader.with_searched_id(scan), *rows)]
         rows = with_arguments(self._store, rows)
         progress = progress_of(self._store, rows)

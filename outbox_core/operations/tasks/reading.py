@@ -13,7 +13,7 @@ from outbox_core.engine.model.states import LIVE, State
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments, with_calls
-from outbox_core.operations.tasks.narrowing import by_due_time_if_few, narrow
+from outbox_core.operations.tasks.narrowing import narrow
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState, task_state
 
@@ -104,7 +104,6 @@ class TaskReader:
             if narrowed.after is None:
                 return
             scan = replace(scan, after=narrowed.after)
-        scan = call(by_due_time_if_few, search, scan)
         # Nearly all tasks in the index of a tag match, so little more than a page of it is examined at first.
         size = limit + limit // 2 if scan.tags else FIRST_READ_SIZE
         while scan.states:
@@ -123,7 +122,7 @@ class TaskReader:
         rows = search.tasks(_ending_at(scan, extent.last), most)
         found = self._matching(rows)
         if len(rows) == most:
-            return Read(found, len(rows), TaskPosition.of(rows[-1]))
+            return Read(found, len(rows), scan.position_of(rows[-1]))
         return Read(found, extent.size, None if extent.last is None else TaskPosition(extent.last))
 
     def _matching(self, rows: Sequence[StoredEffect]) -> list[StoredEffect]:

@@ -37,7 +37,7 @@ _ALTERNATIVES: dict[TaskState, list[dict[str, Any]]] = {
 }
 
 STATES_BY_INDEX = {
-    "new_or_succeeded_by_tag": (TaskState.WAITING, TaskState.SCHEDULED, TaskState.SUCCEEDED),
+    "succeeded_by_tag": (TaskState.SUCCEEDED,),
     "retrying_or_raised_by_tag": (TaskState.RETRYING, TaskState.RAISED),
     "suspended_or_cancelled_by_tag": (TaskState.SUSPENDED, TaskState.CANCELLED),
 }
@@ -54,10 +54,10 @@ def tagged_in(*states: TaskState) -> dict[str, Any]:
 
 def tag_index(scan: TaskScan) -> str:
     """Return the index in which a scan of a tag reads the fewest keys."""
-    if len(scan.states) != 1 or scan.with_held or scan.blocked or scan.delayed:
-        return BY_TAG
     if scan.by_due_time:
         return DUE_BY_TAG
+    if len(scan.states) != 1 or scan.with_held or scan.blocked or scan.delayed:
+        return BY_TAG
     return next((index for index, states in STATES_BY_INDEX.items() if scan.states[0] in states), BY_TAG)
 
 
@@ -70,6 +70,6 @@ def within_tag_index(query: dict[str, Any], scan: TaskScan) -> dict[str, Any]:
     alternatives = _ALTERNATIVES[state]
     if index == DUE_BY_TAG:
         later = {"$gt": scan.now}
-        due_time = later if state is TaskState.SCHEDULED else {"$not": later}
+        due_time = query["not_before"] | (later if state is TaskState.SCHEDULED else {"$not": later})
         alternatives = [{**one, "not_before": due_time} if one is _NEW else one for one in alternatives]
     return {"$or": [query | one for one in alternatives]}

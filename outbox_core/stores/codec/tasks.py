@@ -37,10 +37,15 @@ _NOT_HELD = {f"{OPEN_WAIT}.held_at": {"$exists": False}}
 _RETRIED = [{"attempts": {"$gt": 0}}, {"retries": {"$gt": 0}}]
 
 
+def time_field(scan: TaskScan) -> str:
+    """Return the field by which a scan is ordered."""
+    return "not_before" if scan.by_due_time else "updated_at"
+
+
 def scan_order(scan: TaskScan) -> list[tuple[str, int]]:
     """Return the sort of a scan."""
     direction = 1 if scan.oldest_first else -1
-    return [("updated_at", direction), ("_id", direction)]
+    return [(time_field(scan), direction), ("_id", direction)]
 
 
 def scan_range(scan: TaskScan) -> dict[str, Any]:
@@ -77,7 +82,7 @@ def _range(scan: TaskScan) -> dict[str, Any]:
     stored = sorted(one.value for one in states if one is State.BLOCKED or not scan.blocked)
     stored_kinds = {LAUNCH if kind == MATCH else kind for kind in scan.kinds}
     kind = TASK if TASK in scan.kinds else {"$in": sorted(stored_kinds)}
-    query: dict[str, Any] = {"kind": kind, "state": {"$in": stored}, "updated_at": times}
+    query: dict[str, Any] = {"kind": kind, "state": {"$in": stored}, time_field(scan): times}
     if scan.effect_ids is not None:
         query["_id"] = {"$in": list(scan.effect_ids)}
     return {**query, "error_class": scan.error} if scan.is_by_error and scan.error else query
@@ -174,7 +179,7 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
     excluded: list[dict[str, Any]] = []
     if scan.after is not None and scan.after.effect_id:
         passed = {"$lte" if scan.oldest_first else "$gte": scan.after.effect_id}
-        excluded.append({"updated_at": scan.after.at, "_id": passed})
+        excluded.append({time_field(scan): scan.after.at, "_id": passed})
     query |= _terms(scan)
     excluded += _left_out(scan)
     for state in TaskState:

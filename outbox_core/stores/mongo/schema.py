@@ -708,6 +708,7 @@ _KEYS = (
 )
 
 _TAG_KEYS = (TAGS, "state", "updated_at", "_id", "bot_id", "kind")
+_DUE_TAG_KEYS = (TAGS, "state", "not_before", "_id", "bot_id", "kind")
 _TAGS = (
     Collection(
         name="trigger_effects",
@@ -719,7 +720,7 @@ _TAGS = (
                 _index(name, *_TAG_KEYS, partialFilterExpression=tagged_in(*states))
                 for name, states in STATES_BY_INDEX.items()
             ),
-            _index(DUE_BY_TAG, TAGS, "state", "not_before", partialFilterExpression=tagged_in(TaskState.WAITING)),
+            _index(DUE_BY_TAG, *_DUE_TAG_KEYS, partialFilterExpression=tagged_in(TaskState.WAITING)),
         ),
     ),
     # The ended chords whose bodies hold tags, which must not outlast the chords' tasks.

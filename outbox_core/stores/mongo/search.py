@@ -24,6 +24,7 @@ from outbox_core.stores.codec.tasks import (
     scan_index,
     scan_order,
     scan_range,
+    time_field,
 )
 from outbox_core.stores.mongo.claimed import read_claimed
 from outbox_core.stores.mongo.client import TOLERANT
@@ -80,7 +81,7 @@ class MongoSearch:
 
     def _extent(self, scan: TaskScan, size: int) -> ScanExtent:
         keys: list[dict[str, Any]] = [{"$match": scan_range(scan)}, {"$sort": dict(scan_order(scan))}, {"$limit": size}]
-        last = {"$max" if scan.oldest_first else "$min": "$updated_at"}
+        last = {"$max" if scan.oldest_first else "$min": f"${time_field(scan)}"}
         group = {"$group": {"_id": None, "size": {"$sum": 1}, "last": last}}
         for found in self._database[EFFECTS].aggregate([*keys, group], hint=scan_index(scan)):
             return ScanExtent(found["size"], found["last"] if found["size"] == size else None)
@@ -124,7 +125,7 @@ class MongoSearch:
 
         # Launches first, so that a call that is made meanwhile is found.
         rows = [row for part in reversed(scan.parts()) for row in _with_best_index(part, read)]
-        rows.sort(key=lambda row: (row["updated_at"], str(row["_id"])), reverse=not scan.oldest_first)
+        rows.sort(key=lambda row: (row[time_field(scan)], str(row["_id"])), reverse=not scan.oldest_first)
         return [self._parameters.in_effect(StoredEffect(row)).with_subscribed(scan.subscribed) for row in rows[:limit]]
 
     def count_tasks(self, scan: TaskScan) -> int:
