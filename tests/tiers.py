@@ -17,6 +17,9 @@ SEED = int(os.environ.get("OUTBOX_TEST_SOAK_SEED", "0"))
 
 RELEASE_STAGES = ("quick", "stores", "simulation", "processes", "alone")
 
+_LONGEST_FILES = {"test_silent_broker.py", "test_silent_rabbitmq.py", "test_silent_sending.py"}
+"""These wait for over ten minutes each. They start first, so that the stage `processes` does not end with them alone."""
+
 _SIMULATION_FOLDERS = {"simulation", "fuzz"}
 _PROCESS_FOLDERS = {"acceptance", "benchmarks", "deploy", "dev", "django", "parity"}
 _PROCESS_FIXTURES = {"deploy", "redis_server", "replica_set"}
@@ -84,6 +87,8 @@ def pytest_collection_modifyitems(config, items):
         selected = {item: None for item in items if _is_selected(item, stage)}
         config.hook.pytest_deselected(items=[item for item in items if item not in selected])
         items[:] = selected
+    if stage == "processes":
+        items.sort(key=lambda item: item.path.name not in _LONGEST_FILES)
     if stage == "release":  # A run that stops at its first failure then often starts no server.
         items.sort(key=needs_server)
     if SOAK:  # A short run then samples every kind of test.

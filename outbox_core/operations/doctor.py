@@ -507,10 +507,10 @@ class Doctor:
             return CheckResult("warning", text, _after_refusal(self._refusal))
         own = self._outbox.runtime.default_queue
         workers_use_another = bool(default_queues) and own not in default_queues
-        if workers_use_another and own in missing and own not in named:
+        if workers_use_another and own in missing and own not in named and not self._services.has_calls_in(own):
             missing = [queue for queue in missing if queue != own]
             if not missing:
-                text = f"no worker consumes this shell's default queue, {own}, but no durable call is due in it"
+                text = f"no worker consumes this shell's default queue, {own}, but no durable call is stored in it"
                 fix = f"give every process the task_default_queue of the workers: {', '.join(default_queues)}"
                 return CheckResult("warning", text, fix)
         fix = f"start a worker with --queues={','.join(missing)}"

@@ -60,6 +60,11 @@ class Services:
         of_app = [worker for worker in self._live if self._own.name and worker.app_name == self._own.name]
         return sorted({worker.default_queue for worker in of_app if worker.consumes("")})
 
+    def has_calls_in(self, queue: str) -> bool:
+        """Return whether a call is stored in a queue, and has yet to run there. It need not be due."""
+        scan = TaskScan(now=self._store.maintenance.now(), states=(*_UNFINISHED, TaskState.SUSPENDED), queues=(queue,))
+        return bool(first_tasks(self._store.search, scan, 1))
+
     def problems(self) -> Iterator[Problem]:
         """Yield each kind of problem, even if it has no items. May raise TransientError."""
         yield self._mixed_environments()

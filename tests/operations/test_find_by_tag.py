@@ -238,6 +238,12 @@ def test_each_state_selects_its_tagged_tasks(harness, outbox):  # noqa: F811
         assert ids(outbox.find_tasks(tags=USER, state=state)) == [f"{state}{number}" for number in range(len(kinds))]
 
 
+def test_the_state_blocked_leaves_out_a_tags_other_waiting_calls(harness, outbox):  # noqa: F811
+    for name, state in {"first": "pending", "second": "blocked"}.items():
+        harness.put_raw("trigger_effects", row(harness.now(), name, **given(user="42"), state=state))
+    assert ids(outbox.find_tasks(tags=USER, state="blocked")) == ["second"]
+
+
 def test_an_untagged_call_has_no_key_in_the_index_of_tags(mongo_harness):
     effects = mongo_harness.database["trigger_effects"]
     effects.insert_many([row(mongo_harness.now(), "untagged"), row(mongo_harness.now(), "tagged", **given(user="42"))])

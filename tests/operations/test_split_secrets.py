@@ -50,8 +50,8 @@ def test_a_text_is_masked_alike_wherever_it_is_split(text, expected):
         assert ("".join(shown), len(shown)) == (expected, len(strings)), strings
 
 
-def test_a_message_is_not_taken_for_the_rest_of_a_named_value():
-    assert masked("sent password=abc", "Reading the file") == ["sent password=***", "Reading the file"]
+def test_a_secret_is_masked_between_strings_of_several_words():
+    assert "".join(masked("connect with password=tr0", "ub4dor and go on")) == "connect with password=*** and go on"
     assert masked("it is hun", "ter2 I hear") == ["it is ", "*** I hear"]
 
 

@@ -262,6 +262,14 @@ def test_doctor_only_warns_of_its_shells_default_queue_until_a_call_is_due_there
     assert "`outbox tasks move --queue celery --to QUEUE`" in result.fix
 
 
+def test_doctor_fails_if_its_shells_default_queue_has_a_call_that_is_not_due_yet(services):
+    services.add("shop", "shop", {"send": {}})
+    shell = services.add("shop", "celery", {"send": {}}, worker_id="former", stopped=True)
+    shell.tasks["send"].apply_async(countdown=600)
+    result = services.findings(shell, consumed={"shop"})["queues"]
+    assert (result.status, result.fix) == ("error", "start a worker with --queues=celery")
+
+
 def test_doctor_fails_for_a_service_without_workers_although_another_has_some(services):
     services.add("shop", "shop", {"send": {}})
     billing = services.add("billing", "billing", {"invoice": {}}, stopped=True)

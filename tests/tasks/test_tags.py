@@ -382,6 +382,7 @@ def test_a_message_for_another_service_has_its_tags_in_a_header(app):
     assert options["headers"]["own"] == 1
     assert received_tags(options["headers"], {}) == {"user": "42"}
     assert received_tags({"stamped_headers": ["tags"]}, {"tags": USER}) == {}
+    assert received_tags({}, {"tags": {"a b": [1]}}) == {}
 
 
 def test_worker_needs_upgrade_fires_for_a_tagged_call_beside_a_worker_of_0_6(app, kit):

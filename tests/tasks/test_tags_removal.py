@@ -1,16 +1,18 @@
 """No tag remains in any collection after its tasks have been erased or have expired."""
 
 import os
+import random
 import zlib
 
 import pytest
-from celery import chord, group
+from celery import chain, chord, group
 
 from outbox_core.engine.store.chunks import CHUNKS
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.schema import STEPS
 from tests.tasks.steps.releases import OPERATOR
 from tests.tasks.test_retention import later  # noqa: F401 - a fixture
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.promise("T36")
 
@@ -52,6 +54,20 @@ class Shop:
         inner = self._chord([self.part.s(), self.flaky.s()], self.part.s())
         self._chord([self.part.s(), inner]).apply_async(tags=TAGS)
 
+    def failed_far_from_its_end(self):
+        wide = lambda: group([self.part.si() for _ in range(12)], app=self.app)  # noqa: E731
+        members = [self.part.si() | self.flaky.si() | wide() | self.part.si() for _ in range(2)]
+        self._chord(members).apply_async(tags=TAGS)
+
+    def any_canvas(self, choose, depth):
+        """Return a random canvas in which one task fails."""
+        if not depth:
+            return self.flaky.si()
+        before, after = ([self.part.si() for _ in range(choose([0, 1, 12]))] for _ in range(2))
+        after = choose([after, [group(after, app=self.app)]]) if after else after
+        parts = [*before, self.any_canvas(choose, depth - 1), *after]
+        return choose([chain(*parts, self.part.si(), app=self.app), self._chord(parts, self.part.si())])
+
     def cancelled(self):
         self._chord([self.part.s(), self.part.s().set(countdown=86_400)]).apply_async(tags=TAGS)
 
@@ -81,7 +97,7 @@ class Shop:
         return found
 
 
-FAILED = ["failed", "failed_chain", "failed_inner"]
+FAILED = ["failed", "failed_chain", "failed_inner", "failed_far_from_its_end"]
 KINDS = ["succeeded", "inherited", *FAILED, "cancelled", "nested", "large", "replaced", "called"]
 
 
@@ -142,3 +158,17 @@ def test_a_failed_chord_keeps_its_body_and_tags_for_a_retry(app, later, kind):  
     for _ in range(2):
         later("1h")
     assert shop.holders() == set()
+
+
+@pytest.mark.parametrize("seed", seeds(quick=0, long=12, soak=100))
+def test_any_failed_canvas_can_be_retried_after_its_other_tasks_have_expired(app, later, seed):  # noqa: F811 - the fixture
+    shop = Shop(app, keep_for="1h")
+    choose = random.Random(seed).choice  # noqa: S311 - a repeatable choice
+    members = [shop.any_canvas(choose, choose([2, 3])) for _ in range(2)]
+    chord(members, shop.total.s(), app=app).apply_async(tags=TAGS)
+    for _ in range(3):
+        later("2h")
+    shop.is_down = False
+    shop.change("retry", "failed")
+    later("10m")
+    assert shop.totals == [[1, 1]]

@@ -75,7 +75,7 @@ def in_page_order(scan: TaskScan) -> TaskScan:
 
     A scheduled task becomes a waiting one without a write, so no index has either kind alone in the order of changes.
     """
-    is_told_by_time = scan.states in {(TaskState.WAITING,), (TaskState.SCHEDULED,)}
+    is_told_by_time = scan.states in {(TaskState.WAITING,), (TaskState.SCHEDULED,)} and not scan.blocked
     has_times = scan.since is not None or scan.until is not None
     return replace(scan, by_due_time=bool(scan.tags) and is_told_by_time and not has_times)
 

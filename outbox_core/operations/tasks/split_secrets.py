@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from outbox_core.common.redaction import (
     REDACTED,
     may_have_secret,
-    redact,
     redact_value,
     start_of_cut_credentials,
     start_of_cut_secret,
@@ -35,17 +34,12 @@ class MaskedText:
         self.ready: deque[str] = deque()
         self._secrets = secrets
         self._earlier = ""
-        self._previous = ""
         self._waiting: list[str] = []
         self._withheld = 0
         """The length of the end of `_earlier` that was masked as a precaution. It is repeated if it proves harmless."""
 
     def add(self, text: str) -> None:
         """Take the next string. It waits for more if it ends in what may be the start of a secret."""
-        if self._is_new_message(text):  # `password=x` at the end of one message must not mask the start of the next.
-            self.flush(may_continue=False)
-            self._earlier = ""
-        self._previous = text
         self._waiting.append(text)
         whole = self._earlier + "".join(self._waiting)
         safe_end = min(start_of_cut_secret(whole, self._secrets), start_of_cut_credentials(whole))
@@ -65,14 +59,6 @@ class MaskedText:
             return
         self._pass_on(masked[:start] + REDACTED, len(whole))
         self._withheld = length
-
-    def _is_new_message(self, text: str) -> bool:
-        """Return whether a string and the one before it look like messages, and no known secret joins them."""
-        if self._withheld or not (_is_message(self._previous) and _is_message(text)):
-            return False
-        before = self._earlier + "".join(self._waiting)
-        first, second, both = (redact(without_values(one, self._secrets)) for one in (before, text, before + text))
-        return first + second == both and start_of_cut_secret(before + text, self._secrets) >= len(before)
 
     def _pass_on(self, masked: str, safe_end: int) -> None:
         """Give each waiting string that ends before `safe_end` its share of the masked text."""
@@ -97,7 +83,3 @@ class MaskedText:
         if not may_have_secret(text, self._secrets):
             return text
         return str(redact_value(without_values(text, self._secrets)))
-
-
-def _is_message(text: str) -> bool:
-    return " " in text and text == text.strip()

@@ -118,7 +118,7 @@ def _enqueue_unique(
         return stored
 
     stored = merge_at_once() or retry_transaction(tenant, runtime, write)
-    duplicates = None if tries > 1 and stored.duplicates else stored.duplicates
+    duplicates = _known_duplicates(stored, tries)
     if confirm := _resolve(store, runtime, tasks, stored, duplicates):
         confirm()
     hint_tasks(runtime.hints, tasks, stored.at)
@@ -146,6 +146,11 @@ def _enqueue_with_retries(
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     stored = retry_transient(runtime.clock, deadline, write)
     hint_tasks(runtime.hints, tasks, stored.at)
-    duplicates = None if tries > 1 and stored.duplicates else stored.duplicates
+    duplicates = _known_duplicates(stored, tries)
     resolve_results(tasks, stored.merged, duplicates)
     return duplicates
+
+
+def _known_duplicates(stored: Enqueued, tries: int) -> frozenset[str] | None:
+    """Return the ids that were stored already, or None if an earlier try may have stored them."""
+    return None if tries > 1 and stored.duplicates else stored.duplicates

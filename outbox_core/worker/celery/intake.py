@@ -125,7 +125,7 @@ class Intake:
         checks_of(self._consumer.app).report(Check.MESSAGE_BYPASSES_OPTIONS, name, detail, example=task_id)
 
 
-def _tags_of(message: Any) -> Mapping[Any, Any]:
+def _tags_of(message: Any) -> Mapping[str, str]:
     return received_tags(message.headers or {}, message.properties or {})
 
 

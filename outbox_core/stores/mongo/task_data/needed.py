@@ -132,6 +132,7 @@ class NeededTasks(TaskCollections):
         """Return the ids of the failed chords that can still succeed, through a task that matches `wanted`.
 
         That task is an unsuccessful member, or leads to one, or is in the workflow whose retry would run one again.
+        A task names only the nearest of those that follow it, so it is also found by the chord's id.
         """
         failed = {head["chord_id"]: head for head in heads if head.get("expires_at") and not head.get("succeeded")}
         if not failed or depth > _MAX_DEPTH:
@@ -141,7 +142,7 @@ class NeededTasks(TaskCollections):
         keys: dict[str, set[str]] = defaultdict(set)
         for member in self._chords.find(query, ["chord_id", "task_id"], hint="by_chord"):
             task_id = stored_text(member, "task_id")
-            keys[member["chord_id"]] |= {task_id, task_key(self._tenant, task_id)}
+            keys[member["chord_id"]] |= {member["chord_id"], task_id, task_key(self._tenant, task_id)}
         member_keys = [key for own in keys.values() for key in own]
         for chord_id, own in keys.items():
             place = stored_place(failed[chord_id].get("place")) or Place()
@@ -157,14 +158,16 @@ class NeededTasks(TaskCollections):
         # A chord without an unsuccessful member has been repaired, and is about to end again.
         return {chord_id for chord_id in failed if chord_id not in keys or keys[chord_id] & found}
 
-    def _chords_before(self, task_ids: Sequence[str]) -> list[Document]:
-        """Return the chords that have not succeeded, and have one of these tasks in their bodies."""
+    def _chords_before(self, ids: Sequence[str]) -> list[Document]:
+        """Return the chords that have not succeeded, and lead to one of these tasks or other chords."""
         query = {"tenant_id": self._tenant, "succeeded": {"$ne": True}}
-        return [
+        heads = (
             head
-            for page in pages_of(task_ids, MAX_COMMAND_ROWS)
+            for page in pages_of(ids, MAX_COMMAND_ROWS)
             for head in self._chords.find({**query, "related": {"$in": page, "$exists": True}}, _HEAD_FIELDS)
-        ]
+        )
+        wanted = set(ids)
+        return [head for head in heads if wanted.intersection(stored_ids(head["related"])) - {head["chord_id"]}]
 
 
 def _chords_with_results(rows: Iterable[StoredEffect]) -> set[str]:
