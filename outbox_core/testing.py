@@ -358,6 +358,7 @@ class OutboxTest:
                 return list(attempted.values())
             due_times = self._due_times(unless_held=attempted)
             times = [*due_times, *self._permit_times(), *self._occurrences(), *self._pause_ends()]
+            times += [one.deadline_at for one in self._stored_effects() if one.has_undo and one.deadline_at]
             self.advance(min([end, *(at for at in times if at > self.now)]) - self.now)
 
     def _due_times(self, unless_held: Container[str] = ()) -> list[datetime]:

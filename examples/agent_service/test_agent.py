@@ -6,6 +6,7 @@
 from threading import Thread
 from uuid import uuid4
 
+import fake_model
 import pytest
 from agent import app, outbox, run_agent
 from fake_model import FakeModel
@@ -101,6 +102,19 @@ def test_a_run_that_passes_its_deadline_is_billed(kit, web, db):
     kit.run_for("2m")
     assert billed(db, kit) == [sum(TOKENS_OF_TURNS[:2])]
     assert web.post(f"/runs/{run}/approvals/1", json={"is_allowed": True}).status_code == 409
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False])
+def test_a_run_that_fails_with_oversized_output_is_billed(kit, web, db, monkeypatch, is_cancelled):
+    reply = {"role": "model", "text": "Refunding.", "calls": [{"tool": "refund", "note": "x" * 70_000}]}
+    monkeypatch.setattr(fake_model, "reply_to", lambda _messages: reply)
+    run = ask(web, deadline_s=600)
+    kit.run_for("1m")
+    assert (app.AsyncResult(run).state, billed(db, kit)) == ("FAILURE", [])
+    if is_cancelled:
+        web.post(f"/runs/{run}/cancel")
+    kit.run_for("1m" if is_cancelled else "10m")
+    assert (app.AsyncResult(run).state, billed(db, kit)) == ("FAILURE", [101])
 
 
 def test_a_429_delays_all_customers(kit, web, model):

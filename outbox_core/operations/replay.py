@@ -10,12 +10,11 @@ from outbox_core.admin.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.common.ids import TASKS, dead_event_key, join_key
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.outcomes import DISCARDED
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.run.revocations import applies
 from outbox_core.engine.run.runnable import is_stored_call_expired
-from outbox_core.engine.workflows.ending import calls_after_operator, revoking
+from outbox_core.engine.workflows.ending import revoking
 from outbox_core.engine.workflows.reruns import Rerun
 from outbox_core.engine.workflows.undos import Undoing
 from outbox_core.errors import DefinitiveError, RowsRefusedError
@@ -220,14 +219,7 @@ class PageSettler:
                     rerun.reopen(task.members, task.queue)
             rerun.finish()
             return
-        undoing = Undoing(self._store.effects, entropy, transaction)
-        calls = []
-        for task in tasks:
-            if not task.undone_by:  # Otherwise its undo reports its end.
-                calls += undoing.start_if_due(
-                    task, task.queue, calls_after_operator(entropy, task, task.queue, DISCARDED)
-                )
-        if calls:
+        if calls := Undoing(self._store.effects, entropy, transaction).after_discard(tasks):
             self._store.effects.enqueue(calls, transaction)
 
     def _event(self, letter: DeadLetter) -> SettleReport:

@@ -190,6 +190,7 @@ class TaskMethods(OutboxBase):
         """Revoke unfinished tasks of one tenant, or of any, and return them.
 
         A claimed task may still run once. With `terminate`, its worker ends the run within about two seconds.
+        A failed task that still has undos is cancelled, which runs them, and is returned too.
         An uncommitted call is revoked too, but may not be returned. Raises ConfigurationError without MongoDB.
         """
         if not self._has_store:

@@ -1,8 +1,8 @@
 """A call's deadline, and its two fields in the task's document.
 
 DEADLINE_AT is the time, by the server's clock, at which the call is terminated. It is removed when the task ends, so
-that its index has only unfinished tasks. DEADLINE_MS is the deadline's length. It stays, so that a task which is run
-again gets the same time. `operations/tasks/sweeping.py` ends the calls.
+that its index has only unfinished tasks, and failed ones that still have undos. DEADLINE_MS is the deadline's length.
+It stays, so that a task which is run again gets the same time. `operations/tasks/sweeping.py` ends the calls.
 """
 
 from __future__ import annotations

@@ -652,7 +652,7 @@ class MergedCalls:
 
 @dataclass(frozen=True, slots=True)
 class Revoked:
-    """An unfinished task that was marked as revoked."""
+    """An unfinished task that was marked as revoked, or a failed one that was cancelled to run its undos."""
 
     tenant_id: str
     task_id: str
@@ -662,3 +662,5 @@ class Revoked:
     dependents: tuple[str, ...] = ()
     """The tasks that it waits for or, if it is `replaced`, the tasks that have replaced it."""
     replaced: bool = False
+    failed: bool = False
+    """Whether it had failed. Its result remains that failure."""

@@ -42,6 +42,7 @@ _FIELDS = [
     "bot_id",
     "state",
     "outcome",
+    "error_class",
     "done_at",
     "queue",
     "default_queue",

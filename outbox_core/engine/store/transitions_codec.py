@@ -279,10 +279,15 @@ def _retention(edge: Edge, values: TransitionValues) -> dict[str, Any]:
 
 
 def _deadline(edge: Edge, values: TransitionValues) -> dict[str, Any]:
-    """Return the field that ends or restarts a task's deadline. A replaced task keeps it for its replacement."""
+    """Return the field that ends or restarts a task's deadline.
+
+    A replaced task keeps it for its replacement, and a failed one for as long as it has undos.
+    """
     if edge in (REPLAY, RERUN):
         return RESTARTED_DEADLINE
-    has_ended = edge.target in {State.DONE, State.FAILED} and values.outcome != DropReason.REPLACED
+    if edge.target is State.FAILED:
+        return {DEADLINE_AT: {"$cond": ["$has_undo", f"${DEADLINE_AT}", "$$REMOVE"]}}
+    has_ended = edge.target is State.DONE and values.outcome != DropReason.REPLACED
     return {DEADLINE_AT: "$$REMOVE"} if has_ended else {}
 
 

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.model.causes import UNDOING
 from outbox_core.engine.model.effect import RESTORED, NewTask
 from outbox_core.engine.model.flow import BULK_UNDO_RANK, OrderingKey
-from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED
+from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, DISCARDED, RAISED
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.chord_writes import Part
+from outbox_core.engine.workflows.ending import calls_after_operator
 from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.steps import plain_message
 
@@ -38,8 +39,7 @@ def is_undo_due(task: StoredEffect, *, has_failed_itself: bool = False) -> bool:
 
     A failure counts only if the task `has_failed_itself`, as opposed to by one of the outbox's own errors.
     """
-    is_restored = task.state == State.FAILED and task.error_class == RESTORED  # An operator must review it.
-    if not task.has_undo or task.skips_undo or is_restored:
+    if not _may_be_undone(task):
         return False
     on_failure = [undo.on_failure for undo in task.undos]
     if task.state == State.FAILED:
@@ -47,6 +47,16 @@ def is_undo_due(task: StoredEffect, *, has_failed_itself: bool = False) -> bool:
     if task.outcome == RAISED:
         return task.is_revoked or any(on_failure)
     return task.state == State.DONE and task.outcome in CANCELLED_OUTCOMES
+
+
+def is_undone_if_cancelled(task: StoredEffect) -> bool:
+    """Return whether a task has failed and still has undos, which a revocation or its deadline starts."""
+    return task.state == State.FAILED and _may_be_undone(task)
+
+
+def _may_be_undone(task: StoredEffect) -> bool:
+    is_restored = task.state == State.FAILED and task.error_class == RESTORED  # An operator must review it.
+    return task.has_undo and not task.skips_undo and not is_restored
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +74,15 @@ class Undoing:
         if is_undo_due(task, has_failed_itself=has_failed_itself):
             return self.start(task, queue, calls)
         return list(calls)
+
+    def after_discard(self, tasks: Sequence[StoredEffect]) -> list[NewTask]:
+        """Return the calls that follow the cancellation of failed tasks, which are read after that write."""
+        calls = []
+        for task in tasks:
+            if not task.undone_by:  # Otherwise its undo reports its end.
+                reports = calls_after_operator(self.entropy, task, task.queue, DISCARDED)
+                calls += self.start_if_due(task, task.queue, reports)
+        return calls
 
     def start(self, task: StoredEffect, queue: str, calls: Sequence[NewTask] = ()) -> list[NewTask]:
         """Mark a task as undone. Returns its call of UNDO, and the other `calls` without the reports to its chords."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.keys.unique_keys_mongo import UniqueKeys
+from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.workflows.steps_mongo import StepWrites
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ class UndoWrites(StepWrites, UniqueKeys):
             "undone_by": {"$literal": undo_id},
             "undo_reports": {"$literal": reports} if reports else "$$REMOVE",
             "has_undo": "$$REMOVE",
+            DEADLINE_AT: "$$REMOVE",
             "key_held": "$$REMOVE",
             "key_changed": {"$cond": ["$ordering_key", True, "$$REMOVE"]},
             "review_at": {"$ifNull": ["$review_at", "$expires_at"]},  # It must outlast its undo.

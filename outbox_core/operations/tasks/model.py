@@ -124,6 +124,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
     retried_attempts = effect.attempts - 1 if had_failed else effect.attempts
     call = call_for_display(effect)
     has_error = state in {TaskState.FAILED, TaskState.RAISED, TaskState.RETRYING}
+    has_error |= had_failed and bool(effect.undone_by)  # Nobody may have seen it before the task was cancelled.
     return StoredTask(
         task_id=effect.task_id,
         tenant_id=effect.tenant_id,

@@ -3,11 +3,14 @@
 A call is terminated as by an operator, so it ends even if it is paused or its queue has no worker. Each transaction
 reads its tasks again. It therefore leaves alone a task that has meanwhile ended, or been run again with a new deadline,
 and several workers can sweep at once. A crash leaves the tasks to be found again.
+
+A late call that has failed and still has undos is cancelled instead, which starts them.
 """
 
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -20,6 +23,7 @@ from outbox_core.errors import ContentionError, OutboxError, UnreachableError
 from outbox_core.events.transaction import open_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, consumed_queue
 from outbox_core.operations.tasks.lookup import by_tenant
+from outbox_core.tasks.undo.failed import cancel_failed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -40,7 +44,7 @@ _log = logging.getLogger("outbox.repair")
 def sweep_tasks(store: Store, runtime: Runtime, *, is_indexed: bool = True) -> int:
     """Deal with one page of the tasks of each kind, and return their number. Raises TransientError.
 
-    Until the schema step `deadlines` `is_indexed`, the unfinished tasks are searched for deadlines, and undos wait.
+    Until the schema step `deadlines` `is_indexed`, only unfinished tasks are searched for deadlines, and undos wait.
     """
     now = store.maintenance.estimated_now()
     late = store.maintenance.past_deadline(now, PAGE, is_indexed=is_indexed)
@@ -81,6 +85,7 @@ def _terminate(store: Store, runtime: Runtime, now: datetime, tenant: TenantStor
         late = [task for task in tasks if task.deadline_at is not None and task.deadline_at <= now]
         if unfinished := [task for task in late if task.is_unfinished or task.is_continued]:
             TaskChanger(store, runtime, TaskAction.TERMINATE, request).cancel_in(opened, tenant, unfinished)
+        cancel_failed(tenant, runtime, late, replace(request, terminate=True), opened)
         opened.commit()
     store.maintenance.forget_deadlines(tenant.tenant_id, effect_ids, now)
 

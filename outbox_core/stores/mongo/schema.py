@@ -671,7 +671,7 @@ _DEADLINES = (
     Collection(
         name="trigger_effects",
         indexes=(
-            # Polls and the sweep: the unfinished calls with deadlines. Other effects are not in it.
+            # Polls and the sweep: the calls with deadlines that are unfinished, or have failed and still have undos.
             _index("deadlines", DEADLINE_AT, partialFilterExpression={DEADLINE_AT: {"$exists": True}}),
             # Polls and the sweep: the tasks that have ended without success, and whose undos have not been started.
             _index("missed_undos", "has_undo", "without_undo", UNDO_CHECKED, partialFilterExpression=MAY_NEED_UNDO),

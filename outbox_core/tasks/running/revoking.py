@@ -68,7 +68,7 @@ class DurableControl(Control):
                 # As in Celery, a slow broker is waited for. If it is not needed, a worker reads the stored termination.
                 with without_budget() if needs_broker else suppress(NotTakenError):
                     replies = super().revoke(task_id, destination, terminate, *args, **kwargs) if broadcast else None
-            self._store_results([task for task in revoked if not task.claimed])
+            self._store_results([task for task in revoked if not (task.claimed or task.failed)])
             if revoked and not broadcast:
                 announce_revoked(self.app, [task.task_id for task in revoked], destination)
         return replies

@@ -24,6 +24,7 @@ from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.sending.uncommitted import calls_known_as, recent_tenants
 from outbox_core.tasks.sending.unwritten import revoke_unwritten
 from outbox_core.tasks.sql.merged import merged_into
+from outbox_core.tasks.undo.failed import revoke_failed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -57,7 +58,7 @@ def revoke_tasks(
     without_undo: bool = False,
     in_bulk: bool = False,
 ) -> list[Revoked]:
-    """Revoke tasks of one tenant or of any, and return those that were unfinished.
+    """Revoke tasks of one tenant or of any, and return those that were unfinished, or had failed and still had undos.
 
     `terminate` and `without_undo` also apply to their replacements and the tasks that they wait for, at any depth.
     So does `in_bulk`, with which workers drop and undo the tasks after their other work.
@@ -83,7 +84,7 @@ def _stopped_earlier(
     store: Store, task_ids: Sequence[str], tenant_id: str | None, revoked: Sequence[Revoked]
 ) -> list[Revoked]:
     """Return those of the tasks that an earlier stop has ended, because the tasks that they called may still run."""
-    ended = sorted(set(task_ids).difference(task.task_id for task in revoked))
+    ended = _others(task_ids, revoked)
     tenants = {task.tenant_id for task in store.results.tasks(ended, tenant_id)} if ended else ()
     return [
         Revoked(task.tenant_id, task.task_id, task.queue, claimed=False, dependents=tuple(task.dependent_tasks))
@@ -106,7 +107,9 @@ def _revoke(
     size = max(1, _KEYS_PER_REVOKE // len(task_ids))
     groups = (store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))
     revoked += [task for group in groups for task in group.effects.revoke(task_ids, **how)]
-    others = list(set(task_ids).difference(task.task_id for task in revoked))
+    cancel = partial(revoke_failed, store, runtime, terminate=how["terminate"], without_undo=how["without_undo"])
+    revoked += cancel(_others(task_ids, revoked), tenant_id)
+    others = _others(task_ids, revoked)
     _not_found.extend(others)
     if others and may_have_workers(store):
         effects = store.group(_likely_tenants(tenants) if tenant_id is None else tenants).effects
@@ -114,7 +117,8 @@ def _revoke(
         revoked += effects.revoke(others, **how)
     for merged in set(merged_into(store.results, others, tenant_id).values()):
         store.maintenance.remember_revoked([task_key(merged.tenant_id, merged.task_id)])
-        revoked += store.tenant(merged.tenant_id).effects.revoke([merged.task_id], **how)
+        unfinished = store.tenant(merged.tenant_id).effects.revoke([merged.task_id], **how)
+        revoked += unfinished or cancel([merged.task_id], merged.tenant_id)
     for task in revoked:
         if task.replaced:  # No worker drops it.
             tenant = store.tenant(task.tenant_id)
@@ -123,6 +127,10 @@ def _revoke(
             report_unread_signals(tenant, [task.task_id])
         hint_queue(runtime.hints, task.tenant_id, task.queue)
     return revoked
+
+
+def _others(task_ids: Sequence[str], revoked: Sequence[Revoked]) -> list[str]:
+    return sorted(set(task_ids).difference(task.task_id for task in revoked))
 
 
 def end_own_revoked(store: Store, runtime: Runtime, calls: Sequence[NewTask]) -> None:

@@ -45,6 +45,7 @@ from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.sql.skipped import RowKeys, SkippedRows, keys_of
 from outbox_core.tasks.steps.signalling import send_signal
+from outbox_core.tasks.undo.failed import revoke_failed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -371,5 +372,6 @@ def _revoke_late(store: Store, runtime: Runtime, added: Sequence[tuple[NewTask, 
     revocations = store.maintenance.revoked(keys) if keys else {}
     for call, task_id in added:
         if call.is_revoked(revocations):
-            for task in store.tenant(call.tenant_id).effects.revoke([task_id]):
+            unfinished = store.tenant(call.tenant_id).effects.revoke([task_id])
+            for task in unfinished or revoke_failed(store, runtime, [task_id], call.tenant_id):
                 hint_queue(runtime.hints, task.tenant_id, task.queue)

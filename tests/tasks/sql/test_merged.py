@@ -86,6 +86,22 @@ def test_merged_calls_share_a_failure_or_revocation(flows, connection, end):
     assert flows.ran("value") == []
 
 
+@long
+def test_revoking_a_merged_call_runs_the_undo_of_its_failed_task(flows, connection):
+    def book(task):
+        task.step.add_undo("book", flows.value.si("undone"), on_failure=False)
+        task.step.run("book", lambda: 1 / 0)
+
+    task = flows.flow(book, unique_key="k")
+    with committed(flows, connection):
+        _, merged = task.delay(), task.delay()
+    flows.work()
+    assert flows.ran("value") == []
+    flows.app.outbox.revoke(merged.id)
+    flows.work()
+    assert flows.ran("value") == ["undone"]
+
+
 def test_a_call_that_is_merged_into_a_running_task_gets_its_result(flows, connection, backend):
     merged = []
 
