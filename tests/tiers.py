@@ -18,7 +18,7 @@ SEED = int(os.environ.get("OUTBOX_TEST_SOAK_SEED", "0"))
 RELEASE_STAGES = ("quick", "stores", "simulation", "processes", "alone")
 
 _LONGEST_FILES = {"test_silent_broker.py", "test_silent_rabbitmq.py", "test_silent_sending.py"}
-"""These wait for over ten minutes each. They start first, so that the stage `processes` does not end with them alone."""
+"""These wait for over ten minutes each. They start first, so that their stage does not end with them alone."""
 
 _SIMULATION_FOLDERS = {"simulation", "fuzz"}
 _PROCESS_FOLDERS = {"acceptance", "benchmarks", "deploy", "dev", "django", "parity"}

@@ -110,10 +110,11 @@ def test_a_refused_acknowledgement_is_tried_again_when_the_worker_stops(shop, se
     append(shop, "from outbox_core.worker.celery import unacked\nunacked._RETRY_S = 3600\n")
     worker = shop.worker()
     start_gated(shop)
-    with full(shop):
-        (shop.folder / "gate").touch()
-        await_log(worker, REFUSED)
-        wait_until(lambda: server.info("commandstats")["cmdstat_zrem"]["rejected_calls"] >= 2, what="its first retry")
+    server.config_set("min-replicas-to-write", 1)  # Valkey takes an acknowledgement even when it is full.
+    (shop.folder / "gate").touch()
+    await_log(worker, REFUSED)
+    wait_until(lambda: server.info("commandstats")["cmdstat_zrem"]["rejected_calls"] >= 2, what="its first retry")
+    server.config_set("min-replicas-to-write", 0)
     worker.stop()
     assert server.hlen("unacked") == server.llen("celery") == 0
 

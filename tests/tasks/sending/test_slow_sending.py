@@ -106,6 +106,7 @@ def slow_link(shop, **speed):
     return closing(relay), relay.slowed(**speed)
 
 
+@pytest.mark.alone
 @BROKERS
 def test_an_applications_durable_call_ends_in_time_although_the_broker_is_slow(site, rabbit):
     shop = site(rabbit=rabbit, task_send_sent_event=True)
