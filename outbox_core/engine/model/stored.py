@@ -687,6 +687,12 @@ class StoredEffect:
         children = [task_id for call in self.waiting_calls for task_id in call.children]
         return [*children, *self.replaced_by]
 
+    @property
+    def started_ids(self) -> list[str]:
+        """The ids of the tasks that have replaced it, or that its steps have called, even those that were set aside."""
+        steps = (*self.steps.values(), *self.set_aside_steps)
+        return [*self.replaced_by, *(task_id for step in steps for task_id in step.children)]
+
     def _origin(self) -> Mapping[str, Any]:
         """Return the part of the document that names its subscription and event."""
         if self.kind not in {"", TASK}:

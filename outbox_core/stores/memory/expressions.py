@@ -234,6 +234,7 @@ _EAGER: dict[str, Callable[..., Any]] = {
     "$max": lambda *values: max(_items(values), key=order, default=None),
     "$mergeObjects": lambda first, second: {**first, **second},
     "$min": lambda *values: min(_items(values), key=order, default=None),
+    "$arrayToObject": _unless_null(lambda pairs: {pair["k"]: pair["v"] for pair in pairs}),
     "$divide": _unless_null(lambda first, second: _number(first) / _number(second)),
     "$multiply": _unless_null(lambda *values: reduce(operator.mul, map(_number, values))),
     "$ne": _compared(operator.ne),

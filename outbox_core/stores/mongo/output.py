@@ -51,6 +51,11 @@ _TASK_FIELDS = (
     "tenant_id", "event_id", "state", "outcome", "done_at", "replaced_by", "erased", "created_at", "first_created_at",
     f"trace.{STREAM}",
 )  # fmt: skip
+_STEPS = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$steps"}, "object"]}, "$steps", {}]}}
+_CALLER_FIELDS = {
+    **dict.fromkeys((*_TASK_FIELDS, "revoked", "set_aside"), 1),
+    "steps": {"$arrayToObject": {"$filter": {"input": _STEPS, "cond": {"$not": ["$$this.v.value"]}}}},
+}
 _PLAN_FIELDS = ("tenant_id", "related", "place")
 _CHORD_FIELDS = ("chord_id", "succeeded", "failed", "round", "ended_round")
 
@@ -63,13 +68,19 @@ class MongoOutputReads:
         self._session = session
         self.commands = 0
 
-    def _find(self, name: str, query: Mapping[str, Any], fields: Sequence[str] | None, **options: Any) -> Any:  # noqa: ANN401 - the driver's options and cursor
+    def _find(self, name: str, query: Mapping[str, Any], fields: Iterable[str] | None, **options: Any) -> Any:  # noqa: ANN401 - the driver's options and cursor
         self.commands += 1
         return self._database[name].find(query, fields, session=self._session, batch_size=1_000_000, **options)
 
     def tasks(self, task_ids: Collection[str]) -> Sequence[StoredEffect]:
+        return self._tasks(task_ids, _TASK_FIELDS)
+
+    def callers(self, task_ids: Collection[str]) -> Sequence[StoredEffect]:
+        return self._tasks(task_ids, _CALLER_FIELDS)
+
+    def _tasks(self, task_ids: Collection[str], fields: Iterable[str]) -> Sequence[StoredEffect]:
         query = {**tasks_filter(list(task_ids), None), **_unexpired(estimated_now(self._database))}
-        return list(map(StoredEffect, self._find(EFFECTS, query, _TASK_FIELDS)))
+        return list(map(StoredEffect, self._find(EFFECTS, query, fields)))
 
     def merged(self, call_ids: Collection[str]) -> Mapping[str, tuple[str, str]]:
         found = self._find(RESULTS, {"_id": {"$in": list(map(receipt_key, call_ids))}}, ["value"])

@@ -141,6 +141,9 @@ class OutputReads(Protocol):
     def tasks(self, task_ids: Collection[str]) -> Sequence[StoredEffect]:
         """Return the tasks of all tenants that have these ids and have not expired, without their data."""
 
+    def callers(self, task_ids: Collection[str]) -> Sequence[StoredEffect]:
+        """Like `tasks`, with the revocation and the steps without a value, whose called tasks may still run."""
+
     def merged(self, call_ids: Collection[str]) -> Mapping[str, tuple[str, str]]:
         """Return the tenant and the id of the task that runs for each of these calls, if it was merged."""
 

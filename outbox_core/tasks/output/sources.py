@@ -1,4 +1,4 @@
-"""Find the stream that a task id stands for, and whether its call has ended."""
+"""Find the stream that a task id stands for, and whether more can be written to it."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from outbox_core.common.ids import split_key
-from outbox_core.engine.model.outcomes import UNSUCCESSFUL_OUTCOMES
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.streams import stored_stream_of
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.output.model import Progress
 from outbox_core.tasks.output.planned import read_planned
 from outbox_core.tasks.output.streams import owner_of
+from outbox_core.tasks.output.writers import with_writers
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -61,6 +61,8 @@ class Sources:
         found = self._read([*owner_ids, *_replacing_ids(found)])
         while found:
             found = self._read(_replacing_ids(found))
+        tasks = [task for one in wanted for task in self._tasks_for(one)]
+        self._with_writers = with_writers(reads, [task for task in tasks if self._has_failed(task, set())])
 
     def _read(self, task_ids: Iterable[str]) -> list[StoredEffect]:
         """Read and return the tasks that have not been read yet."""
@@ -74,6 +76,9 @@ class Sources:
     def _candidates(self, wanted: Wanted) -> list[StoredEffect]:
         return _of_tenant(self._tasks[wanted.task_id], wanted)
 
+    def _tasks_for(self, wanted: Wanted) -> list[StoredEffect]:
+        return self._candidates(wanted) or self._candidates(self._resolved(wanted))
+
     def _resolved(self, wanted: Wanted) -> Wanted:
         """Return the call that a merged one has become part of, or else the call itself."""
         if wanted.task_id not in self._merged:
@@ -84,7 +89,7 @@ class Sources:
 
     def source(self, wanted: Wanted) -> Source:
         """Return a call's stream. Raises EffectNotFoundError, or InvalidInputError if the tenant is ambiguous."""
-        tasks = self._candidates(wanted) or self._candidates(self._resolved(wanted))
+        tasks = self._tasks_for(wanted)
         if not tasks:
             return self._planned_source(wanted)
         task = _only(tasks, wanted)
@@ -92,8 +97,9 @@ class Sources:
         owner = self._tasks[_owner_id(key)].get(task.tenant_id)
         if owner is None or stored_stream_of(owner) != key:
             return Source("", has_ended=True)
-        has_ended = task.state in {State.DONE, State.FAILED} and not task.is_continued
-        return Source(key, has_ended or self._has_failed(task, set()))
+        if self._has_failed(task, set()):
+            return Source(key, has_ended=task.effect_id not in self._with_writers)
+        return Source(key, has_ended=task.state == State.DONE and not task.is_continued)
 
     def _planned_source(self, wanted: Wanted) -> Source:
         """Return the empty stream of a task that is not stored. It has ended if the task's canvas has failed."""
@@ -109,7 +115,7 @@ class Sources:
         """Return whether a task, or the canvas that has replaced it, has ended without success."""
         seen.add(task.task_id)
         if not task.is_continued:
-            return task.state == State.FAILED or (task.state == State.DONE and task.outcome in UNSUCCESSFUL_OUTCOMES)
+            return task.has_failed
         others = (self._tasks[task_id].get(task.tenant_id) for task_id in task.replaced_by if task_id not in seen)
         return any(self._has_failed(other, seen) for other in others if other)
 

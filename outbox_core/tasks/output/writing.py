@@ -8,7 +8,6 @@ import os
 import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +18,7 @@ from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import assigned
-from outbox_core.errors import AccessDeniedError, ConfigurationError, InvalidInputError
+from outbox_core.errors import AccessDeniedError, ConfigurationError, InvalidInputError, TransientError
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.output.buffers import Buffer
@@ -27,6 +26,7 @@ from outbox_core.tasks.output.model import MAX_VALUE_BYTES, Entry
 from outbox_core.tasks.output.streams import stream_of, writer_of
 from outbox_core.tasks.sending.older_workers import check_older_workers
 from outbox_core.tasks.threads import value_in_run
+from outbox_core.telemetry.meters import LASTING_FAILURE_S, Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -204,9 +204,22 @@ class RunOutput:
 
     def _read_parts(self) -> Collection[str]:
         """Wait while MongoDB is down. A role that may not read output must still run the tasks that write none."""
-        read = partial(self._task.app.outbox.store.output.parts, stream_of(self._run.effect))
+        effect = self._run.effect
+        runtime = self._run.runtime
+        alarm_at = runtime.clock.monotonic() + LASTING_FAILURE_S
+
+        def read() -> Collection[str]:
+            try:
+                parts: Collection[str] = self._task.app.outbox.store.output.parts(stream_of(effect))
+            except TransientError as error:
+                if runtime.clock.monotonic() >= alarm_at:
+                    text = f"task {effect.task_id} of tenant {effect.tenant_id} waits to read its output"
+                    runtime.meters.alarm(Alarm.FAILING_WRITE, "output", f"{text}: {error}")
+                raise
+            return parts
+
         try:
-            return retry_transient(self._run.runtime.clock, math.inf, read)
+            return retry_transient(runtime.clock, math.inf, read)
         except AccessDeniedError:
             return ()
 

@@ -11,7 +11,7 @@ from outbox_core.engine.workflows.undos import Undoing
 from outbox_core.events.transaction import retry_transaction
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
@@ -28,7 +28,7 @@ def have_calls_ended(run: ClaimedTask, task: StoredEffect) -> bool:
     have_ended = True
     seen = {task.task_id}
     callers: Sequence[StoredEffect] = [task]
-    while task_ids := sorted(set(_called_by(callers)) - seen):
+    while task_ids := sorted({task_id for caller in callers for task_id in caller.started_ids} - seen):
         seen.update(task_ids)
         # A task that reports to no chord merely has the id that a signature has named.
         called = [one for one in effects.relatives(task_ids) if one.members]
@@ -53,13 +53,6 @@ def _own_undos(run: ClaimedTask, tasks: Sequence[StoredEffect]) -> dict[str, Sto
     undos = run.store.effects.relatives(undo_ids) if undo_ids else ()
     task_ids = {one.task_id for one in tasks}
     return {undo.place.parent: undo for undo in undos if undo.place and undo.place.parent in task_ids}
-
-
-def _called_by(callers: Iterable[StoredEffect]) -> Iterable[str]:
-    for caller in callers:
-        yield from caller.replaced_by
-        for step in (*caller.steps.values(), *caller.set_aside_steps):
-            yield from step.children
 
 
 def _may_still_work(task: StoredEffect) -> bool:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_core import AccessDeniedError, RetryLater
+from outbox_core import AccessDeniedError, RetryLater, TransientError
 from outbox_core.errors import WriteConflictError
 from tests.tasks.output.reading import OPERATOR, shown, values
 from tests.tasks.output.test_writing import app  # noqa: F401 - a fixture
@@ -119,3 +119,37 @@ def test_a_role_that_cannot_read_output_runs_a_task_that_writes_none(app, kit, s
     app.outbox.store.database["trigger_effects"].update_many({}, {"$set": {"interrupted": True}})
     kit.run_to_the_end()
     assert (result.state, len(denied)) == ("SUCCESS", 1)
+
+
+@pytest.mark.parametrize(("lasting_s", "alarms"), [(60, []), (0.01, [("failing_write", "output")])])
+def test_a_lasting_failure_to_read_the_parts_raises_an_alarm(app, kit, say, monkeypatch, lasting_s, alarms):
+    def parts(_key):
+        if failures:
+            raise failures.pop()
+        return ()
+
+    failures = [TransientError("its shard is down")] * 2
+    raised = []
+    monkeypatch.setattr("outbox_core.tasks.output.writing.LASTING_FAILURE_S", lasting_s)
+    monkeypatch.setattr(app.outbox.runtime.meters, "alarm", lambda alarm, subject, _: raised.append((alarm, subject)))
+    monkeypatch.setattr(app.outbox.store.output, "parts", parts)
+    result = say.delay()
+    app.outbox.store.database["trigger_effects"].update_many({}, {"$set": {"interrupted": True}})
+    kit.run_to_the_end()
+    assert (result.state, raised) == ("SUCCESS", alarms)
+
+
+def test_a_retry_replaces_the_items_before_sleeps_but_skips_those_before_a_result(app, kit):
+    @app.task(name="shop.agent", bind=True, autoretry_for=(ConnectionError,))
+    def agent(self):
+        self.output.write("a")
+        self.step.run("plan", int)
+        self.output.write("b")
+        self.step.sleep("rest", 1)
+        self.output.write("c")
+        if not self.request.retries:
+            raise ConnectionError
+
+    result = agent.delay()
+    kit.run_to_the_end()
+    assert (values(app, result), shown(app, result)) == (list("abcbc"), list("abc"))
