@@ -226,18 +226,19 @@ def test_duplicate_differs_fires_only_for_a_signal_with_another_value(shop, firs
 
     def signal(value, *, in_transaction):
         def send(_transaction=None):
-            shop.outbox.signal("review", "approved", value, signal_id="one")
+            return shop.outbox.signal("review", "approved", value, signal_id="one")
 
         return shop.outbox.run_in_transaction("default", send) if in_transaction else send()
 
     review.apply_async(task_id="review")
-    signal({"by": "ann", "level": 1}, in_transaction=first_is != "direct")
+    answer = signal({"by": "ann", "level": 1}, in_transaction=first_is != "direct")
+    assert answer is (True if first_is == "direct" else None)
     if first_is != "undelivered":
         shop.work()
-    signal({"level": 1, "by": "ann"}, in_transaction=in_transaction)
+    assert signal({"level": 1, "by": "ann"}, in_transaction=in_transaction) is True
     assert not recwarn.list
     with pytest.warns(OutboxWarning, match=r"\[duplicate-differs:approved\]") as caught:
-        signal({"by": "bob", "level": 1}, in_transaction=in_transaction)
+        assert signal({"by": "bob", "level": 1}, in_transaction=in_transaction) is False
     assert "bob" not in str(caught[0].message)
 
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.wiring import Wiring
 
 
-def send_audited(outbox: Wiring, task: StoredTask, send: Callable[..., None], request: OperatorRequest) -> None:
+def send_audited(outbox: Wiring, task: StoredTask, send: Callable[..., object], request: OperatorRequest) -> None:
     """Call `send` with the session of a transaction that also records it in the audit log."""
     store = outbox.tenant(task.tenant_id)
 

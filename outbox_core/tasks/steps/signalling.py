@@ -69,7 +69,7 @@ class SignalMethods(OutboxBase):
         signal_id: Id | None = None,
         tenant: Id | None = None,
         session: object = None,
-    ) -> None:
+    ) -> bool | None:
         """Send a JSON value to a task's `self.step.wait_for(name)`, now or in the current or given transaction.
 
         ```python
@@ -79,6 +79,9 @@ class SignalMethods(OutboxBase):
 
         A repeated `signal_id` adds nothing. `tenant` is needed only if several have this task id. Raises
         EffectNotFoundError for an unknown task, and InvalidInputError for a finished one.
+
+        Returns True if the task has this signal, and False if a different one with its `signal_id` came first.
+        Returns None if that is not known, as for a new signal in a transaction.
         """
         runtime = self.runtime
         target: str = as_id(task_id)
@@ -91,21 +94,21 @@ class SignalMethods(OutboxBase):
         signal = Signal(signal_id, require_name(name, "a signal's name"), text)
         tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
         if not should_send(f"the signal {name!r}", has_id=has_id):
-            return
+            return None
         within = transaction_of(session, self)
         if within is None:
             check_outside_transactions(self, [signal.name])
         with self._limited_waits():
-            self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within)
+            return self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within)
 
-    def _store_signal(self, sent: SqlSignal, within: object) -> None:
+    def _store_signal(self, sent: SqlSignal, within: object) -> bool | None:
         if self._stored_in_sql(within, lambda: [encode_signal(sent)]):
-            return
+            return None
         texts = texts_about(sent.task_id, sent.tenant_id)
         if within is None and self._stored_behind_rows(texts, lambda: [encode_signal(sent)]):
-            return
+            return None
         try:
-            send_signal(self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal, within)
+            return send_signal(self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal, within)
         except EffectNotFoundError:
             if within is None and isinstance(self._waiting_rows.error, UnreachableError):  # It may be there.
                 raise UnreachableError(str(self._waiting_rows.error)) from None
@@ -131,76 +134,80 @@ class SignalMethods(OutboxBase):
         signal_id: Id | None = None,
         tenant: Id | None = None,
         session: object = None,
-    ) -> None:
+    ) -> bool | None:
         """Like `signal`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
 
-        def send(usable: object) -> None:
-            self.signal(task_id, name, value, signal_id=signal_id, tenant=tenant, session=usable)
+        def send(usable: object) -> bool | None:
+            return self.signal(task_id, name, value, signal_id=signal_id, tenant=tenant, session=usable)
 
-        await self._in_thread(send, transaction_of(session, self))
+        return await self._in_thread(send, transaction_of(session, self))
 
 
 def send_signal(
     store: Store, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object = None
-) -> None:
-    """Store a signal. `within` is an OutboxTransaction, a session or None."""
+) -> bool | None:
+    """Store a signal, and return what `Outbox.signal` does. `within` is an OutboxTransaction, a session or None."""
 
-    def send() -> None:
+    def send() -> bool | None:
         recipient = _find(store, tenant_id, task_id, signal.signal_id, within)
         tenant = store.tenant(recipient.tenant_id)
         if recipient.has_signal:
-            _check_received(tenant, runtime.checks, recipient, signal)
-            return
+            return _check_received(tenant, runtime.checks, recipient, signal)
         earlier = undelivered_signals(tenant, recipient.task_id)
         try:
             _require_unfinished(recipient)
             _require_room(recipient, signal, earlier)
         except InvalidInputError:
-            if _was_accepted(tenant, runtime, recipient, signal, within):
-                return
+            if first := _accepted(tenant, recipient, signal, within):
+                return _check_duplicate(runtime.checks, signal, *first)
             raise
         if within is None and not earlier:
             _write(tenant, recipient, signal)
             hint_queue(runtime.hints, recipient.tenant_id, recipient.queue)
-        elif enqueue_tasks(store, runtime, [_delivery(recipient, signal)], within):
-            _was_accepted(tenant, runtime, recipient, signal, within)
+            return True
+        is_duplicate = enqueue_tasks(store, runtime, [_delivery(recipient, signal)], within)
+        if is_duplicate and (first := _accepted(tenant, recipient, signal, within)):
+            return _check_duplicate(runtime.checks, signal, *first)
+        return None  # Another signal with its id may still be delivered before it.
 
-    if within is None:
-        retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), send)
-    else:
-        send()
+    if within is not None:
+        return send()
+    return retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), send)
 
 
-def _was_accepted(store: TenantStore, runtime: Runtime, recipient: Recipient, signal: Signal, within: object) -> bool:
-    """Return whether a call that delivers a signal with this id is stored, and compare the two signals."""
+def _accepted(store: TenantStore, recipient: Recipient, signal: Signal, within: object) -> tuple[str, str] | None:
+    """Return the name and the value in the stored call that delivers a signal with this id, if there is one."""
     calls = read_duplicates(store, [_delivery(recipient, signal).task_id], within, with_message=True)
-    for call in calls:
-        match read_message(call.message).get("args"):
-            case [_task_id, _signal_id, str(name), str(value)]:
-                _check_duplicate(runtime.checks, signal, name, value)
-            case _:  # It has been erased.
-                pass
-    return bool(calls)
+    if not calls:
+        return None
+    match read_message(calls[0].message).get("args"):
+        case [_task_id, _signal_id, str(name), str(value)]:
+            return name, value
+        case _:  # It has been erased.
+            return "", ""
 
 
-def _check_received(store: TenantStore, checks: Checks, recipient: Recipient, signal: Signal) -> None:
+def _check_received(store: TenantStore, checks: Checks, recipient: Recipient, signal: Signal) -> bool | None:
     """Compare a signal with the one that the task has under its id. A replaced task may keep only that one's name."""
     first_value = ""
-    if recipient.signal_name == signal.name and not checks.allows(Check.DUPLICATE_DIFFERS, signal.name):
+    if recipient.signal_name == signal.name:
         with suppress(OutboxError):
             tasks = store.effects.stored([task_key(recipient.tenant_id, recipient.task_id)]).values()
             received = [one for task in tasks for one in task.signals.values()]
             first_value = next((one.value for one in received if one.signal_id == signal.signal_id), "")
-    _check_duplicate(checks, signal, recipient.signal_name, first_value)
+    return _check_duplicate(checks, signal, recipient.signal_name, first_value)
 
 
-def _check_duplicate(checks: Checks, signal: Signal, first_name: str, first_value: str) -> None:
-    """The name and the value of the first signal are "" if they are no longer known."""
+def _check_duplicate(checks: Checks, signal: Signal, first_name: str, first_value: str) -> bool | None:
+    """Return whether a signal is the same as the first one, whose name and value are "" if they are no longer known."""
     if first_name not in {"", signal.name}:
         ReusedId("signal", signal.signal_id, signal.name, first_name).fail(checks)
-    elif has_other_value(signal.value, first_value):
+        return False
+    if has_other_value(signal.value, first_value):
         detail = f"The signal {signal.name!r} has the signal_id of one with another value"
         checks.report(Check.DUPLICATE_DIFFERS, signal.name, detail, example=signal.signal_id)
+        return False
+    return True if first_value else None
 
 
 def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Signal) -> bool:

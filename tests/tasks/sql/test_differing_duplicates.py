@@ -25,7 +25,7 @@ def test_the_relay_reports_only_a_call_with_other_arguments(flows, connection, i
 def test_the_relay_reports_only_a_signal_with_another_value(flows, connection, recwarn):
     def signal(*values):
         for value in values:
-            flows.app.outbox.signal("listener", "approved", value, signal_id="one", session=connection)
+            assert flows.app.outbox.signal("listener", "approved", value, signal_id="one", session=connection) is None
         connection.commit()
         flows.work()
 
