@@ -54,6 +54,7 @@ async def run_agent(self: AsyncDurableTask, question: str) -> str:
         if any(call["tool"] in NEEDS_APPROVAL for call in calls):
             self.output.write({"turn": turn, "calls": calls})
             is_allowed = await self.step.wait_for(f"approval:{turn}")
+            self.output.write({"is_allowed": is_allowed})
         results = "denied"
         if is_allowed:
             results = await self.step.call(f"tools:{turn}", group(use_tool.s(call) for call in calls))
@@ -72,14 +73,18 @@ async def ask_model(self: AsyncDurableTask, run_id: str, messages: list[Json]) -
             await self.ahold_limit(response.headers.get("Retry-After"), limit=requests)
             raise RetryLater(0)
         response.raise_for_status()
-        async for line in response.aiter_lines():
-            chunk = json.loads(line)
-            used = {f"calls.{self.request.id}": chunk["tokens"]}
-            await self.lifespan.db.usage.update_one({"_id": run_id}, {"$max": used}, upsert=True)
-            if "reply" in chunk:
+        chunk: Json = {}
+        try:
+            async for line in response.aiter_lines():
+                chunk = json.loads(line)
+                used = {f"calls.{self.request.id}": chunk["tokens"]}
+                await self.lifespan.db.usage.update_one({"_id": run_id}, {"$max": used}, upsert=True)
+                if "reply" in chunk:
+                    return dict(chunk["reply"])
+                self.output.write(chunk["text"])
+        finally:
+            if chunk:
                 await self.areport_cost(tokens, chunk["tokens"])
-                return dict(chunk["reply"])
-            self.output.write(chunk["text"])
     raise httpx.ReadError("the model's reply is incomplete")
 
 
@@ -87,6 +92,8 @@ async def ask_model(self: AsyncDurableTask, run_id: str, messages: list[Json]) -
 async def use_tool(self: AsyncDurableTask, call: Json) -> object:
     body = {**call, "customer": self.tenant}
     response = await self.lifespan.http.post("/tools", json=body, headers={"Idempotency-Key": self.request.id})
+    if response.is_client_error and response.status_code not in {408, 429}:  # A retry would get the same answer.
+        return {"error": response.status_code, "text": response.text[:1_000]}
     return response.raise_for_status().json()
 
 

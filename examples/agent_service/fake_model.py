@@ -20,7 +20,7 @@ def reply_to(messages: list[dict[str, Any]]) -> dict[str, Any]:
         text, tools = "I will look up the order.", ["find_order", "find_payment"]
     elif len(results) == 1:
         text, tools = "It was paid, so I can refund it.", ["refund"]
-    elif results[-1] == "denied":
+    elif results[-1] == "denied" or "error" in results[-1][0]:
         text = "I have not refunded it."
     else:
         text = "I have refunded it."
@@ -33,6 +33,8 @@ class FakeModel(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.refusals = 0
         """How many of the next requests get the status 429."""
+        self.tool_errors: list[int] = []
+        """The statuses with which the next requests for tools fail."""
         self.tools: dict[str, str] = {}
         """The tools that were used, by idempotency key."""
 
@@ -59,6 +61,9 @@ class Handler(BaseHTTPRequestHandler):
 
     def use_tool(self, tool: str) -> None:
         self.server.pause(tool)
+        if self.server.tool_errors:
+            self.send_error(self.server.tool_errors.pop(0))
+            return
         self.server.tools[self.headers["Idempotency-Key"]] = tool
         self.send_response(200)
         self.end_headers()

@@ -87,12 +87,40 @@ def test_a_run_is_billed_once_under_each_fault_and_cancellation(db, model):
 def test_a_denied_tool_is_not_used_and_the_first_answer_counts(kit, web, model):
     run = ask(web)
     kit.run_for("1m")
-    assert web.post(f"/runs/{run}/approvals/1", json={"is_allowed": False}).status_code == 202
-    web.post(f"/runs/{run}/approvals/1", json={"is_allowed": True})
-    kit.run_for("1m")
+    for _ in ("before the run continues", "after it has ended"):
+        assert web.post(f"/runs/{run}/approvals/1", json={"is_allowed": False}).status_code == 202
+        assert web.post(f"/runs/{run}/approvals/1", json={"is_allowed": True}).status_code == 409
+        kit.run_for("1m")
+    assert [item.value for item in outbox.output(run)].count({"is_allowed": False}) == 1
     assert app.AsyncResult(run).get() == "I have not refunded it."
     assert sorted(model.tools.values()) == LOOKUPS
     assert web.get(f"/runs/{run}/output").text.endswith('event: end\ndata: "SUCCESS"\n\n')
+
+
+@pytest.mark.parametrize(("status", "reply"), [(404, "I have not refunded it."), (429, "I have refunded it.")])
+def test_the_model_gets_a_tools_error_unless_a_retry_can_help(kit, web, model, status, reply):
+    run = ask(web)
+    kit.run_for("1m")
+    model.tool_errors = [status]
+    web.post(f"/runs/{run}/approvals/1", json={"is_allowed": True})
+    kit.run_for("1m")
+    assert app.AsyncResult(run).get() == reply
+
+
+def test_an_interrupted_reply_counts_toward_the_token_limit(kit, web, model, monkeypatch):
+    def disconnect(before) -> None:
+        if before == "will":
+            attempts.append(before)
+            raise ConnectionError
+
+    attempts = []
+    model.pause = disconnect
+    monkeypatch.setattr(fake_model, "PROMPT_TOKENS", 270_000)  # The tokens of three minutes.
+    ask(web)
+    kit.run_for("1m")
+    assert len(attempts) == 1
+    kit.run_for("3m")
+    assert len(attempts) == 2
 
 
 def test_a_run_that_passes_its_deadline_is_billed(kit, web, db):

@@ -82,9 +82,11 @@ async def output(
 async def approve(run_id: RunId, turn: int, is_allowed: Annotated[bool, Body(embed=True)]) -> None:
     name = f"approval:{turn}"
     try:
-        await outbox.asignal(run_id, name, is_allowed, signal_id=name)
+        is_accepted = await outbox.asignal(run_id, name, is_allowed, signal_id=name)
     except InvalidInputError:
         raise HTTPException(409, "this run takes no more answers") from None
+    if not is_accepted:
+        raise HTTPException(409, "another answer came first")
 
 
 @one_run.post("/cancel", status_code=202)

@@ -50,16 +50,17 @@ def test_its_own_tests_pass(tmp_path, mongo_server):
 
 
 class Model(FakeModel):
-    """Stops in its second reply while `may_continue` is clear, and answers two lookups only if they overlap."""
+    """Stops before a word or a tool while `may_continue` is clear, and answers two lookups only if they overlap."""
 
     def __init__(self):
         super().__init__()
         self.may_continue = Event()
         self.may_continue.set()
+        self.stops_before = "paid,"
         self.lookups = Barrier(2, timeout=WITHIN_S)
 
     def pause(self, before):
-        if before == "paid,":
+        if before == self.stops_before:
             self.may_continue.wait(WITHIN_S)
         elif before.startswith("find_"):
             self.lookups.wait()
@@ -149,13 +150,24 @@ def paragraphs(page):
     return [text.strip() for text in page.locator("main p").all_text_contents()]
 
 
-def approve(page):
+def approve(service, page):
+    """Approve the refund, and reload the page while the tool runs."""
+    page.get_by_role("button", name="Approve").wait_for()
+    service.model.stops_before = "refund"
+    service.model.may_continue.clear()
     page.get_by_role("button", name="Approve").click()
+    page.get_by_text("Approved.").wait_for()
+    page.reload()
+    page.get_by_text("Approved.").wait_for()
+    assert page.get_by_role("button", name="Deny").is_hidden()
+    service.model.stops_before = "paid,"
+    service.model.may_continue.set()
     page.get_by_text("Done.").wait_for()
     assert paragraphs(page) == [
         "I will look up the order.",
         "It was paid, so I can refund it.",
         'Allow refund {"order":17}?',
+        "Approved.",
         "I have refunded it.",
     ]
 
@@ -170,7 +182,7 @@ def test_each_run_is_billed_once_however_it_ends(service, page, tmp_path):
     page.get_by_role("button", name="Approve").wait_for()
     page.screenshot(path=tmp_path / "approval.png")
     assert "refund" not in service.model.tools.values()
-    approve(page)
+    approve(service, page)
 
     service.model.may_continue.clear()
     cancelled = ask(service, page)
@@ -183,7 +195,7 @@ def test_each_run_is_billed_once_however_it_ends(service, page, tmp_path):
     service.worker.kill()
     service.model.may_continue.set()
     service.start_worker()
-    approve(page)
+    approve(service, page)
 
     late = service.post("/runs", "globex", "bob", text="Refund it", deadline_s=15)["id"]
     wait_until(lambda: len(service.receiver.received) == 4, WITHIN_S)
