@@ -170,9 +170,12 @@ def simulated(seed=0, chances=None, limits=None):
     simulation = Simulation(seed, chances or Chances(), limits or Limits())
     scheduler = simulation.scheduler
     with ExitStack() as stack:
+        scheduled = scheduler.threading(threading)
+        replacements = {"threading": scheduled, "OutboxThread": scheduled.Thread}
         for name in _THREADED:
             module = import_module(f"outbox_core.{name}")
-            stack.enter_context(patch.object(module, "threading", scheduler.threading(threading)))
+            used = {key: value for key, value in replacements.items() if hasattr(module, key)}
+            stack.enter_context(patch.multiple(module, **used))
         stack.enter_context(patch("outbox_core.stores.mongo.transactions.time", scheduler))
         stack.callback(random.setstate, random.getstate())
         random.seed(seed)
