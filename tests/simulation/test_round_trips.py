@@ -1,7 +1,6 @@
 """How many commands lie between one piece of work and the next, on simulated workers far from the server."""
 
 from functools import partial
-from importlib import import_module
 from itertools import pairwise
 
 import pytest
@@ -15,7 +14,6 @@ pytestmark = pytest.mark.promise("E57")
 
 ROUND_TRIP_S = 0.04
 _UPKEEP = {"workers", "ticks", "metrics"}
-_READING_TIME = ("abandoned", "admin", "audit", "maintenance", "metrics", "storage")
 
 
 class Site:
@@ -54,12 +52,8 @@ class Site:
 
 
 @pytest.fixture
-def site(monkeypatch):
-    for name in _READING_TIME:  # One that is first imported during a test would keep that test's clock.
-        import_module(f"outbox_core.stores.mongo.{name}")
-    with simulated() as simulation:
-        # With MongoDB, a process estimates the server's time without a command.
-        monkeypatch.setattr("outbox_core.stores.mongo.client.server_now", lambda _: simulation.scheduler.now())
+def site():
+    with simulated() as simulation, simulation.estimating_time():
         yield Site(simulation)
 
 

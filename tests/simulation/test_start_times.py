@@ -3,7 +3,6 @@
 from contextlib import contextmanager
 from functools import cache, partial
 from statistics import mean
-from unittest.mock import patch
 
 import pytest
 
@@ -57,7 +56,7 @@ def running(count=1, processes=4, **options):
     with (
         simulated() as simulation,
         # A real process estimates the server's time. With the stand-in, it would send a command each time.
-        patch("outbox_core.stores.mongo.client.server_now", lambda _database: simulation.scheduler.now()),
+        simulation.estimating_time(),
     ):
         yield Workers(simulation, count, processes, options)
         assert not simulation.errors.lines

@@ -71,7 +71,7 @@ class Load:
             patch.object(Wakeups, "send", autospec=True, side_effect=Wakeups.send) as send,
             patch.object(Polling, "poll", autospec=True, side_effect=Polling.poll) as poll,
             # A real process estimates the server's time. With the stand-in, it would send a command each time.
-            patch("outbox_core.stores.mongo.client.server_now", lambda _database: simulation.scheduler.now()),
+            simulation.estimating_time(),
         ):
             scheduler = simulation.scheduler
             senders = [_Sender(simulation, f"task-{number}", calls) for number, calls in enumerate(self.calls)]

@@ -22,6 +22,10 @@ from tests.simulation.workers.server import EFFECTS, Chances, Server
 from tests.simulation.workers.threads import Process, Scheduler
 from tests.simulation.workers.worker import POOL, SimulatedOutbox, Worker
 
+_READING_TIME = (
+    *(f"stores.mongo.{name}" for name in ("abandoned", "admin", "audit", "maintenance", "metrics", "storage")),
+    *(f"engine.limits.{name}_mongo" for name in ("limiters", "survey")),
+)
 _THREADED = (
     "engine.dispatch.loop",
     "worker.service",
@@ -158,6 +162,12 @@ class Simulation:
             unclear=frozenset(events),
             executions=tuple(Execution(effect_id=run.effect_id, actor=run.worker, ended=run.ended) for run in runs),
         )
+
+    def estimating_time(self):
+        """Let processes estimate the server's time without a command in the block, as they do with MongoDB."""
+        for name in _READING_TIME:  # One that is first imported in the block would keep this simulation's clock.
+            import_module(f"outbox_core.{name}")
+        return patch("outbox_core.stores.mongo.client.server_now", lambda _database: self.scheduler.now())
 
     def require_rest(self):
         self.run_to_rest()
