@@ -77,6 +77,7 @@ def test_a_worker_can_leave_its_own_expired_leases_alone(harness):
     assert (harness.row(own)["state"], harness.row(other)["state"]) == ("claimed", "pending")
 
 
+@pytest.mark.alone  # Under load, the write passes its half second, and only the rest of the batch is counted.
 def test_one_reclaim_takes_at_most_a_batch(harness):
     batch = harness.limits.claim_batch
     materialize(harness.acme, batch + 3, now=harness.now())
