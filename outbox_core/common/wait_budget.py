@@ -10,7 +10,7 @@ import time
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from outbox_core.errors import TransientError
 
@@ -38,15 +38,24 @@ class _Budget:
     """A thread that the call has started may keep a copy of its context."""
 
 
-_budget: ContextVar[_Budget | None] = ContextVar("outbox_wait_budget", default=None)
-_queued_s: ContextVar[float] = ContextVar("outbox_queued_s", default=0.0)
-_is_callers: ContextVar[bool] = ContextVar("outbox_callers_commands", default=False)
+class _Call(NamedTuple):
+    """How the waits of the current call are counted."""
+
+    budget: _Budget | None = None
+    queued_s: float = 0.0
+    """The time for which it has waited for a thread, if that counts."""
+    is_callers: bool = False
+    """Whether the commands are the application's own."""
+
+
+_NO_CALL = _Call()
+_call: ContextVar[_Call] = ContextVar("outbox_wait_budget", default=_NO_CALL)
 _failed_at = -math.inf
 """When a call of this process last failed."""
 
 
 def _current() -> _Budget | None:
-    budget = _budget.get()
+    budget = _call.get().budget
     return None if budget is None or budget.has_ended else budget
 
 
@@ -57,8 +66,9 @@ def wait_budget(op_timeout: timedelta) -> Iterator[None]:
     if _current() is not None:
         yield
         return
-    budget = _Budget(op_timeout.total_seconds(), _TOTAL * op_timeout.total_seconds() - _queued_s.get())
-    token = _budget.set(budget)
+    call = _call.get()
+    budget = _Budget(op_timeout.total_seconds(), _TOTAL * op_timeout.total_seconds() - call.queued_s)
+    token = _call.set(call._replace(budget=budget))
     try:
         yield
     except TransientError:
@@ -66,17 +76,17 @@ def wait_budget(op_timeout: timedelta) -> Iterator[None]:
         raise
     finally:
         budget.has_ended = True
-        _budget.reset(token)
+        _call.reset(token)
 
 
 @contextmanager
 def without_budget() -> Iterator[None]:
     """Exempt the block from the budget of an enclosing one."""
-    token = _budget.set(None)
+    token = _call.set(_call.get()._replace(budget=None))
     try:
         yield
     finally:
-        _budget.reset(token)
+        _call.reset(token)
 
 
 def queued(function: Callable[[], _T]) -> Callable[[], _T]:
@@ -88,7 +98,7 @@ def queued(function: Callable[[], _T]) -> Callable[[], _T]:
 
     def run() -> _T:
         if _failed_at > queued_at:
-            _queued_s.set(time.monotonic() - queued_at)
+            _call.set(_call.get()._replace(queued_s=time.monotonic() - queued_at))
         return function()
 
     return run
@@ -138,7 +148,7 @@ def counted_wait() -> Iterator[None]:
     free_s = 0.0
     try:
         yield
-        free_s = math.inf if _is_callers.get() else _PROMPT * budget.op_timeout_s
+        free_s = math.inf if _call.get().is_callers else _PROMPT * budget.op_timeout_s
     finally:
         taken_s = time.monotonic() - started
         if taken_s > free_s:
@@ -148,11 +158,11 @@ def counted_wait() -> Iterator[None]:
 @contextmanager
 def callers_commands() -> Iterator[None]:
     """Count only the commands that fail in the block, which runs the application's code."""
-    token = _is_callers.set(True)
+    token = _call.set(_call.get()._replace(is_callers=True))
     try:
         yield
     finally:
-        _is_callers.reset(token)
+        _call.reset(token)
 
 
 def reserve_pause(seconds: float) -> bool:

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from celery import states
 from kombu.exceptions import OperationalError
@@ -57,8 +57,15 @@ class _Write:
     at: datetime
 
 
-_current_write: ContextVar[_Write | None] = ContextVar("outbox_result_write", default=None)
-_is_failing_chain: ContextVar[bool] = ContextVar("outbox_failing_chain", default=False)
+class _Operation(NamedTuple):
+    """What the backend is doing when Celery's code calls `encode`, `get` or `set`."""
+
+    write: _Write | None = None
+    fails_chain: bool = False
+
+
+_NO_OPERATION = _Operation()
+_operation: ContextVar[_Operation] = ContextVar("outbox_result_operation", default=_NO_OPERATION)
 
 
 class _Server:
@@ -120,7 +127,7 @@ class RedisResults(Backend):
         if self._may_defer(options.get("request")):
             attempt = current_attempt.get()
             write = _Write(state, attempt.run.now() if attempt else self.app.now())
-        with assigned(_current_write, write):
+        with assigned(_operation, _operation.get()._replace(write=write)):
             return super().store_result(task_id, result, state, *args, **options)
 
     def _may_defer(self, request: Any) -> bool:
@@ -155,12 +162,12 @@ class RedisResults(Backend):
 
     def fail_chain(self, *args: Any) -> None:
         """Celery reads the states of a chain's later tasks only to avoid reporting one to its chord twice."""
-        with assigned(_is_failing_chain, value=True):
+        with assigned(_operation, _operation.get()._replace(fails_chain=True)):
             super().fail_chain(*args)
 
     def encode(self, data: Any) -> Any:
         """Give a state its time. Celery also passes the arguments of an exception, to test them."""
-        write = _current_write.get()
+        write = _operation.get().write
         if write is not None and isinstance(data, dict):
             name = "date_done" if write.state in states.READY_STATES else STORED_AT
             data = {**data, name: write.at.astimezone(self.app.timezone).isoformat()}
@@ -168,9 +175,9 @@ class RedisResults(Backend):
 
     def get(self, key: Any) -> Any:
         """Return a value. A task that reads a result waits for Redis, as in Celery."""
-        if _current_write.get() is not None:
+        if _operation.get().write is not None:
             return None  # `set` reads it.
-        if not _is_failing_chain.get() or current_attempt.get() is None or not self._is_apps_own():
+        if not _operation.get().fails_chain or current_attempt.get() is None or not self._is_apps_own():
             return super().get(key)
         server = self._outbox_server()
         with suppress(NotTakenError):
@@ -179,7 +186,7 @@ class RedisResults(Backend):
 
     def set(self, key: Any, value: Any, *args: Any, **options: Any) -> Any:
         """Store a value. A result is deferred if Redis is silent or refuses it."""
-        write = _current_write.get()
+        write = _operation.get().write
         if write is None:
             return super().set(key, value, *args, **options)
         expires = self.expires if options.get("expires") is None else options["expires"]

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from hashlib import sha256
 from itertools import count
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import join_key, split_key
 from outbox_core.engine.model.causes import current_cause
@@ -27,8 +27,16 @@ if TYPE_CHECKING:
 WRITER = "outbox_writer"
 """The trace entry that names a call's position in a shared stream. A call that is made again has the same one."""
 
-_positions: ContextVar[Iterator[str] | None] = ContextVar("outbox_output_positions", default=None)
-_chord_positions: ContextVar[Iterator[str] | None] = ContextVar("outbox_output_chord_positions", default=None)
+
+class _Positions(NamedTuple):
+    """The positions that new calls take, and those that the next `sharing_stream` uses if it follows a chord."""
+
+    current: Iterator[str] | None = None
+    after_chord: Iterator[str] | None = None
+
+
+_NO_POSITIONS = _Positions()
+_positions: ContextVar[_Positions] = ContextVar("outbox_output_positions", default=_NO_POSITIONS)
 
 
 def stream_of(effect: Effect) -> str:
@@ -63,7 +71,7 @@ def _positions_from(writer: str, step: str) -> Iterator[str]:
 
 def next_writer(name: str) -> str:
     """Return the WRITER of a new call or chord, or "" if it does not share a stream."""
-    positions = _positions.get()
+    positions = _positions.get().current
     if positions is None:
         return ""
     return sha256(join_key(next(positions), name).encode()).hexdigest()[:16]
@@ -71,7 +79,8 @@ def next_writer(name: str) -> str:
 
 def following_chord(writer: str) -> AbstractContextManager[object]:
     """Give the block's calls the positions after a chord. The task that ends the chord has no fixed position."""
-    return assigned(_chord_positions, _positions_from(writer, "") if writer else None)
+    after_chord = _positions_from(writer, "") if writer else None
+    return assigned(_positions, _positions.get()._replace(after_chord=after_chord))
 
 
 @contextmanager
@@ -83,13 +92,14 @@ def sharing_stream(effect: Effect, positions: Iterator[str], *, repeats: bool = 
     trace = {**current_cause.get(), STREAM: stream_of(effect)}
     if repeats or REPEATS in effect.trace:
         trace[REPEATS] = "1"
-    with assigned(current_cause, trace), assigned(_positions, _chord_positions.get() or positions):
+    after_chord = _positions.get().after_chord
+    with assigned(current_cause, trace), assigned(_positions, _Positions(after_chord or positions, after_chord)):
         yield
 
 
 def with_writer(trace: Mapping[str, str], tenant_id: str, task_name: str) -> Mapping[str, str]:
     """Return a new call's trace entries with its WRITER, or without the stream if that is another tenant's."""
-    if STREAM not in trace or _positions.get() is None:
+    if STREAM not in trace or _positions.get().current is None:
         return trace
     if split_key(trace[STREAM])[0] != tenant_id:
         return {name: value for name, value in trace.items() if name != STREAM}
