@@ -421,7 +421,7 @@ def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
     runtime = stopped_by(stopping, runtime)
     limiter = RateLimiter(runtime, require_rate(rate))
     forbid_in_observer(f"{settling.value} dead letters")
-    found = [whole_letter(store, letter_id) for letter_id in dict.fromkeys(letter_ids)]
+    found = list({letter_id: whole_letter(store, letter_id) for letter_id in letter_ids}.values())
     letters = {whole.letter.letter_id: whole.letter for whole in found}.values()
     if dry_run or request.despite:
         refused = survey(_reviews_of(store, found, request), request)

@@ -8,6 +8,7 @@ import os
 import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
     from outbox_core.tasks.output.flushing import Flusher
+    from outbox_core.tasks.output.model import OutputStore
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.run_state import RunState
 
@@ -194,7 +196,8 @@ class RunOutput:
     def _clear_finished(self) -> None:
         """Replace the items that earlier attempts have left in the places that have ended without an item."""
         if self._must_read_parts:  # In a thread, because the deadline of the task's transaction must not apply.
-            self._earlier_parts.update(in_background("reading output", self._read_parts).result())
+            read = partial(self._read_parts, self._task.app.outbox.store.output)
+            self._earlier_parts.update(in_background("reading output", read).result())
             self._must_read_parts = False
         with self._lock, suppress(InvalidInputError):  # A full stream takes no item.
             while self._finished:
@@ -202,7 +205,7 @@ class RunOutput:
                 if place not in self._begun and self._part(place) in self._earlier_parts:
                     self._add(_EMPTY, place)
 
-    def _read_parts(self) -> Collection[str]:
+    def _read_parts(self, store: OutputStore) -> Collection[str]:
         """Wait while MongoDB is down. A role that may not read output must still run the tasks that write none."""
         effect = self._run.effect
         runtime = self._run.runtime
@@ -210,13 +213,12 @@ class RunOutput:
 
         def read() -> Collection[str]:
             try:
-                parts: Collection[str] = self._task.app.outbox.store.output.parts(stream_of(effect))
+                return store.parts(stream_of(effect))
             except TransientError as error:
                 if runtime.clock.monotonic() >= alarm_at:
                     text = f"task {effect.task_id} of tenant {effect.tenant_id} waits to read its output"
                     runtime.meters.alarm(Alarm.FAILING_WRITE, "output", f"{text}: {error}")
                 raise
-            return parts
 
         try:
             return retry_transient(runtime.clock, math.inf, read)

@@ -4,6 +4,7 @@ from datetime import timedelta
 from types import SimpleNamespace
 
 from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
@@ -114,7 +115,8 @@ def _age(scene, _actor):
     scene.harness.change(EFFECTS, f"{scene.tenant}|#task|{_row(scene)['undone_by']}", created_at=long_ago)
 
 
-def _review(_scene, actor):
+def _review(scene, actor):
+    scene.harness.advance(SHORTEST_RETENTION)  # One worker makes this review every hour.
     Retention(actor.faulty, actor.runtime, keep_failed=None).review_wide_groups()
 
 
