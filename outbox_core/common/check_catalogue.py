@@ -257,8 +257,8 @@ class Check(Enum):
     MESSAGE_BYPASSES_OPTIONS = (
         "message-bypasses-options",
         Stage.REPORT,
-        "The message cannot be stored, so it runs outside its task's limit, order, merging or batch.",
-        "Send it to one queue, or call `install` in the service that sends it.",
+        "The message cannot be stored, so it runs untagged, and outside its task's limit, order, merging or batch.",
+        "Send it to one queue with an id of its own, or call `install` in the service that sends it.",
     )
     CALL_WITHOUT_KEY = (
         "call-without-key",

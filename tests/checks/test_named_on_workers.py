@@ -1,9 +1,11 @@
 """Calls by name and broker messages for tasks with keys, on real workers."""
 
+import json
 from itertools import pairwise
 
 import pytest
 from celery import Celery, chain, chord, group
+from redis import Redis
 
 from tests.tasks.conftest import deploy  # noqa: F401 - a fixture
 from tests.waiting import wait_until
@@ -95,6 +97,29 @@ def test_a_message_with_tags_is_stored_with_them(shop):
         sender.backend.result_consumer.cancel_for = lambda _: None
     stored = shop.database["trigger_effects"].find({"bot_id": "tasks.export"})
     assert sorted(one["tags"] for one in stored) == [[f"user={user}", f"^user={user}"] for user in (1, 2, 3)]
+
+
+def test_tagged_messages_with_one_id_all_run_unless_one_is_redelivered(shop):
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write(TAGGED)
+    with Celery(broker=shop.redis.url, set_as_current=False) as sender:
+        for _ in range(4):
+            sender.send_task("tasks.export", task_id="again", tags={"user": 1})
+        sender.send_task("tasks.export", task_id="last", tags={"user": 1})
+    with Redis.from_url(shop.redis.url) as broker:
+        second = json.loads(broker.lindex("celery", -2))
+        second["properties"]["delivery_info"]["redelivered"] = True  # As kombu restores a message.
+        broker.lset("celery", -2, json.dumps(second))
+    worker = shop.worker()
+    shop.app.AsyncResult("last").get(30)
+
+    def runs():
+        return worker.log.read_text().count("Task tasks.export[again] succeeded")
+
+    wait_until(lambda: runs() >= 3)
+    assert runs() == 3
+    assert "another call has its id" in worker.log.read_text()
+    assert worker.log.read_text().count("the message for task again is ignored") == 1
 
 
 def test_message_bypasses_options_passes_the_members_of_canvases(shop):

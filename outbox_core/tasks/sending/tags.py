@@ -112,10 +112,13 @@ def with_sent_tags(app: Any, name: str, options: dict[str, Any]) -> dict[str, An
     return {**options, "headers": {**(options.get("headers") or {}), SENT_TAGS: tags}}
 
 
-def received_tags(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> dict[str, str]:
-    """Return the valid tags of a broker message. Any other value is the application's own."""
-    options = {"stamped_headers": headers.get("stamped_headers"), TAGS: properties.get(TAGS) or headers.get(SENT_TAGS)}
-    return given_tags(options)
+def received_tags(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> Mapping[str, object]:
+    """Return the tags of a broker message as they were sent, if they are valid. Others are the application's own."""
+    options: dict[str, Any] = {
+        "stamped_headers": headers.get("stamped_headers"),
+        TAGS: properties.get(TAGS) or headers.get(SENT_TAGS),
+    }
+    return options[TAGS] if given_tags(options) else {}
 
 
 def _fail_check(task: Any, problem: str) -> None:
