@@ -467,9 +467,6 @@ class Search(Protocol):
     def extent(self, scan: TaskScan, size: int) -> ScanExtent:
         """Return how far the first `size` tasks of a scan reach, so that a caller can bound each command."""
 
-    def has_fewer(self, scan: TaskScan, size: int) -> bool:
-        """Return whether a scan has fewer than `size` tasks to examine. It looks at no more than that."""
-
     def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
         """Return the positions of the matches of a scan that has a tenant or `is_by_name`, in its order.
 
@@ -485,8 +482,8 @@ class Search(Protocol):
     def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[StoredEffect]:
         """Return the tasks that match and have this id."""
 
-    def started(self, now: datetime) -> frozenset[str] | None:
-        """Return the ids of the claimed effects that have started, or None if there are too many to tell."""
+    def started(self, now: datetime, limit: int = ...) -> frozenset[str] | None:
+        """Return the ids of the claimed effects that have started, or None if `limit` or more are claimed."""
 
     def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
         """Return the largest groups of the failed and retrying tasks that match. Patterns are not applied."""

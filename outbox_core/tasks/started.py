@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
 
+MAX_CLAIMED = 25_000
+"""With this many claims, all of them count as started."""
 
 _LONGEST_WAIT = timedelta(seconds=15)
 """A worker releases a claim that has not started well within this time."""

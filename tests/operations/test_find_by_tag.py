@@ -11,6 +11,7 @@ from outbox_core.common.tags import tag_entries
 from outbox_core.operations.tasks.searching import parse_tags
 from outbox_core.stores.codec.tag_indexes import TAG_INDEXES
 from outbox_core.tasks.states import TaskState
+from tests.harness.workers import report
 from tests.operations.test_find_tasks import DAY, OPERATOR, ids, outbox, outbox_on, row  # noqa: F401
 from tests.stores.mongo.test_query_plans import profiled
 
@@ -182,12 +183,10 @@ def test_a_page_for_one_tag_reads_under_200_keys_whether_its_state_is_rare_or_co
     now = mongo_harness.now()
     fields = fields_by_state(now)
     own = fields.pop(state)
-    fields.pop("running", None)
     others = [one for kinds in fields.values() for one in kinds]
-    rare, common = (5, 55) if state == "running" else (120, 300)  # The running calls are told by reading all claims.
-    cases = {"rare": (own, rare, 110 * len(others)), "common": (own, common, len(others))}
+    cases = {"rare": (own, 120, 110 * len(others)), "common": (own, 300, len(others))}
     if len(own) > 1:
-        cases |= {f"only-{number}-": ([kind], common, 0) for number, kind in enumerate(own)}
+        cases |= {f"only-{number}-": ([kind], 300, 0) for number, kind in enumerate(own)}
     calls = []
     for tag, (kinds, matching, other) in cases.items():
         oldest_first = [*islice(cycle(kinds), matching), *islice(cycle(others), other)]
@@ -221,14 +220,32 @@ def test_the_pages_of_a_tag_have_each_waiting_or_scheduled_call_once_by_due_time
     assert listed == sorted(due, key=lambda name: (due[name], name), reverse=True)
 
 
-def test_a_page_for_one_tag_does_not_read_the_claims_of_other_tags(mongo_harness):
+@pytest.mark.parametrize("claims", [24, 25, 1_000])
+@pytest.mark.parametrize("terms", [{}, {"state": "running"}, {"state": "waiting"}], ids=str)
+def test_a_page_for_one_tag_reads_under_200_keys_beside_any_number_of_claims(mongo_harness, claims, terms):
     now = mongo_harness.now()
     (running,) = fields_by_state(now)["running"]
-    calls = [row(now, number, **given(user="7"), **running) for number in range(250)]
-    mongo_harness.database["trigger_effects"].insert_many([*calls, row(now, "own", **given(user="42"))])
-    page, keys = keys_read(mongo_harness, outbox_on(mongo_harness).find_tasks(tags=USER).page)
-    assert ids(page.tasks) == ["own"]
+    calls = [row(now, number, **given(user="42"), **running) for number in range(claims)]
+    calls += [row(now - DAY, f"waiting{number}", **given(user="42")) for number in range(200)]
+    mongo_harness.database["trigger_effects"].insert_many(calls)
+    page, keys = keys_read(mongo_harness, outbox_on(mongo_harness).find_tasks(tags=USER, **terms).page)
+    states = [task.state for task in page.tasks]
+    assert states.count("running") == (0 if terms.get("state") == "waiting" else min(claims, 50))
+    assert len(states) == 50 or terms == {"state": "running"}
     assert keys < 200
+
+
+@pytest.mark.parametrize(("claims", "listed"), [(24, 2), (25, 25)])
+def test_only_a_tags_page_shows_prefetched_calls_as_running_and_only_among_many_claims(mongo_harness, claims, listed):
+    now = mongo_harness.now()
+    (running,) = fields_by_state(now)["running"]
+    reader = outbox_on(mongo_harness)
+    reader.store.workers.record(report("w", worker_id="w", concurrency=2, running=2))
+    calls = [row(now, number, **given(user="42"), **running) for number in range(claims)]
+    mongo_harness.database["trigger_effects"].insert_many(calls)
+    assert len(reader.find_tasks(tags=USER, state="running").page().tasks) == listed
+    assert len(reader.find_tasks(state="running").page().tasks) == 2
+    assert reader.find_tasks(tags=USER).change("cancel", **OPERATOR, dry_run=True).settled == claims - 2
 
 
 def test_each_state_selects_its_tagged_tasks(harness, outbox):  # noqa: F811

@@ -8,6 +8,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.tasks.scan import TaskPosition, TaskScan
+from outbox_core.tasks.started import MAX_CLAIMED
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -22,6 +23,9 @@ _SIZES = (60, 1_000, 10_000)
 
 _TAG_SAMPLE = 1_000
 """The index keys that are read for each of several tags, to find the rarest."""
+
+_CLAIMS_FOR_TAG_PAGE = 25
+"""With this many claims, a tag's page shows prefetched calls as running. They start or are released within a second."""
 
 _RECENT = timedelta(seconds=10)
 """A task that changes while the candidates are read can be missed, so a change still scans the latest ones."""
@@ -80,12 +84,11 @@ def in_page_order(scan: TaskScan) -> TaskScan:
     return replace(scan, by_due_time=bool(scan.tags) and is_told_by_time and not has_times)
 
 
-def started_among(search: Search, scan: TaskScan) -> frozenset[str] | None:
-    """Return a scan's `started`. That takes the claims of all workers, so it is skipped if its tag has none."""
+def started_among(search: Search, scan: TaskScan, *, is_page: bool) -> frozenset[str] | None:
+    """Return a scan's `started`. That takes the claims of all workers, of which a tag's page reads only a few."""
     if TaskState.RUNNING not in scan.states and TaskState.WAITING not in scan.states:
         return None
-    claimed = TaskScan(now=scan.now, states=(TaskState.RUNNING,), tags=scan.tags)
-    return frozenset() if scan.tags and search.has_fewer(claimed, 1) else search.started(scan.now)
+    return search.started(scan.now, _CLAIMS_FOR_TAG_PAGE if is_page and scan.tags else MAX_CLAIMED)
 
 
 def first_tasks(search: Search, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:

@@ -126,7 +126,7 @@ class TaskQuery:
         A selective filter ends a page within half a second, so follow the cursor even if the page is short.
         """
         require_limit(limit)
-        scan = in_page_order(replace(self._scan_now(), after=_parse_cursor(after)))
+        scan = in_page_order(replace(self._scan_now(is_page=True), after=_parse_cursor(after)))
         deadline = self._runtime.clock.monotonic() + SEARCH_S
         rows: list[StoredEffect] = []
         looked = 0
@@ -164,10 +164,10 @@ class TaskQuery:
     def _subscribed(self) -> frozenset[str]:
         return frozenset() if self._scan.kinds == (TASK,) else self._store.search.subscribed_tasks()
 
-    def _scan_now(self) -> TaskScan:
+    def _scan_now(self, *, is_page: bool = False) -> TaskScan:
         now = self._store.maintenance.now()
         scan = with_rarest_tag_first(self._store.search, replace(self._scan, now=now, subscribed=self._subscribed()))
-        return replace(scan, started=started_among(self._store.search, scan))
+        return replace(scan, started=started_among(self._store.search, scan, is_page=is_page))
 
     def change(  # noqa: PLR0911, PLR0913 - one return for each kind of action; as DeadLetters.replay
         self,

@@ -23,11 +23,12 @@ DUE_BY_TAG = "due_by_tag"
 
 # A partial index cannot have a negation, so these list the values that `task_state` takes for the default.
 _SUCCESSFUL = [DELIVERED, RELAYED, DropReason.IGNORED.value, DropReason.REPLACED.value]
+_CLAIMED = {"state": State.CLAIMED.value}
 _NOT_SUSPENDED = {"state": State.PENDING.value, "waits_for": {"$in": [None, ""]}}
 _NEW = {**_NOT_SUSPENDED, "attempts": {"$in": [None, 0]}, "retries": {"$in": [None, 0]}}
 
 _ALTERNATIVES: dict[TaskState, list[dict[str, Any]]] = {
-    TaskState.WAITING: [_NEW, {"state": State.BLOCKED.value}, {"state": State.CLAIMED.value}],
+    TaskState.WAITING: [_NEW, {"state": State.BLOCKED.value}, _CLAIMED],
     TaskState.SCHEDULED: [_NEW],
     TaskState.RETRYING: [{**_NOT_SUSPENDED, count: {"$gt": 0}} for count in ("attempts", "retries")],
     TaskState.SUSPENDED: [{"state": State.PENDING.value, "waits_for": {"$gt": ""}}],
@@ -68,6 +69,8 @@ def within_tag_index(query: dict[str, Any], scan: TaskScan) -> dict[str, Any]:
         return query
     (state,) = scan.states
     alternatives = _ALTERNATIVES[state]
+    if scan.started is None:  # Every claimed task is then running.
+        alternatives = [one for one in alternatives if one is not _CLAIMED]
     if index == DUE_BY_TAG:
         later = {"$gt": scan.now}
         due_time = query["not_before"] | (later if state is TaskState.SCHEDULED else {"$not": later})

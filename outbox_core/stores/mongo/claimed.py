@@ -11,7 +11,7 @@ from outbox_core.engine.store.workers_codec import WORKERS, decode_workers
 from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.tasks.started import started_ids
+from outbox_core.tasks.started import MAX_CLAIMED, started_ids
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.workers import Worker
 
-MAX_CLAIMED = 25_000
 _FIELDS = [
     *("tenant_id", "kind", "bot_id", "queue", "rank", "due_at", "not_before"),
     *("claim_id", "claimed_by", "claimed_at", "batch_size"),
@@ -29,19 +28,19 @@ _FIELDS = [
 
 
 class Claimed(NamedTuple):
-    """Up to MAX_CLAIMED claimed effects, and the ids of those that have `started`. That is None if there are more."""
+    """Claimed effects, and the ids of those that have `started`. That is None if there may be more than were read."""
 
     rows: Sequence[Mapping[str, Any]]
     started: frozenset[str] | None
 
 
-def read_claimed(database: Database[dict[str, Any]], now: datetime) -> Claimed:
-    """Read the claimed effects of all tenants, and the reports of their workers. Raises TransientError."""
+def read_claimed(database: Database[dict[str, Any]], now: datetime, limit: int = MAX_CLAIMED) -> Claimed:
+    """Read up to `limit` claimed effects of all tenants, and the reports of their workers. Raises TransientError."""
     database = database.with_options(codec_options=TOLERANT)
     with translated():
         found = database[EFFECTS].find({"state": State.CLAIMED.value}, _FIELDS, hint="due")
-        rows = list(found.limit(MAX_CLAIMED).batch_size(MAX_CLAIMED))
-    if len(rows) == MAX_CLAIMED:
+        rows = list(found.limit(limit).batch_size(limit))
+    if len(rows) == limit:
         return Claimed(rows, None)
     return Claimed(rows, started_ids(map(StoredEffect, rows), _workers(database, now) if rows else (), now))
 

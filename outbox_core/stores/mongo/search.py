@@ -35,6 +35,7 @@ from outbox_core.stores.mongo.indexes import COUNT_S, STATE_INDEX
 from outbox_core.stores.mongo.launches import read_recent_launches
 from outbox_core.stores.mongo.matches import MongoMatches
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, ScanExtent, TaskPosition
+from outbox_core.tasks.started import MAX_CLAIMED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -86,12 +87,6 @@ class MongoSearch:
         for found in self._database[EFFECTS].aggregate([*keys, group], hint=scan_index(scan)):
             return ScanExtent(found["size"], found["last"] if found["size"] == size else None)
         return ScanExtent(0, None)
-
-    def has_fewer(self, scan: TaskScan, size: int) -> bool:
-        def count(part: TaskScan) -> int:
-            return self._database[EFFECTS].count_documents(scan_range(part), hint=scan_index(part), limit=size)
-
-        return sum(_with_best_index(part, count) for part in scan.parts()) < size
 
     def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
         with UnlessIndexIsPending():
@@ -147,8 +142,8 @@ class MongoSearch:
             launch_ids &= set(scan.among)
         return self.tasks(replace(scan, kinds=(MATCH,), among=tuple(launch_ids)), 1) if launch_ids else []
 
-    def started(self, now: datetime) -> frozenset[str] | None:
-        return read_claimed(self._database, now).started
+    def started(self, now: datetime, limit: int = MAX_CLAIMED) -> frozenset[str] | None:
+        return read_claimed(self._database, now, limit).started
 
     def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
         largest = [{"$sort": {"tasks": -1}}, {"$limit": _MAX_ERROR_GROUPS}]
