@@ -25,7 +25,7 @@ from outbox_core.events.subscribing import SECRET_PREFIX
 from outbox_core.handlers import bot
 from outbox_core.settings import load_settings
 from outbox_core.webhook.connections import Proxy
-from outbox_core.webhook.secrets import Lookup, look_up, require_lookup, with_lifespan
+from outbox_core.webhook.secrets import Lookup, look_up, require_lookup, takes_lifespan, with_lifespan
 from outbox_core.webhook.sending import (
     NotDeliveredError,
     Target,
@@ -68,27 +68,28 @@ def webhook(
 
 
 def webhook_sender(*, secrets: Lookup, name: str | None = None, **options: Any) -> Callable[..., dict[str, Any]]:  # noqa: ANN401 - the keywords of `bot`
-    """Define a sender that signs each attempt with what `secrets(tenant, name)` returns then.
+    """Define a sender that signs each attempt with what `secrets(tenant, secret_name)` returns then.
 
     ```python
     webhook_sender(name="customers", secrets=find_secrets, backoff=STANDARD_BACKOFF)
     ```
 
-    Subscriptions select the sender by its `name`. The function gets their var `secret`, and returns one secret or up to
-    five. It may be `async def`, and can then take the app's `lifespan` as a parameter of that name. If it raises, the
-    attempt fails. Raises ConfigurationError if the function or an option is unsuitable.
+    Subscriptions select the sender by its `name`, and their var `secret` is the `secret_name`. The function returns one
+    secret or up to five. It may be `async def`, and can then take the app's `lifespan` as a parameter of that name. If
+    it raises, the attempt fails. Raises ConfigurationError if the function or an option is unsuitable.
 
     The `options`, such as `backoff`, `queue` and `ordering_key`, are those of `bot`. Without a name, the sender is only
     returned, for `bot` to register.
     """
     require_lookup(secrets)
     if options and name is None:
-        raise ConfigurationError(f"webhook_sender: {', '.join(options)} needs name=")
+        raise ConfigurationError(f"webhook_sender: pass name= too, or give {', '.join(options)} to bot()")
+    needs_lifespan = takes_lifespan(secrets)
 
     def sender(
         run: Run, url: object = None, secret: object = None, headers: object = None, **more: object
     ) -> dict[str, Any]:
-        lookup = with_lifespan(secrets, run.app_lifespan)
+        lookup = with_lifespan(secrets, run.app_lifespan) if needs_lifespan else secrets
         return _deliver(run, {"url": url, "secret": secret, "headers": headers, **more}, lookup)
 
     _declare(sender)

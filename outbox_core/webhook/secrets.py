@@ -28,7 +28,7 @@ Lookup = Callable[..., Found | Awaitable[Found]]
 
 def require_lookup(lookup: Lookup) -> None:
     """Raise ConfigurationError unless a delivery can call this function."""
-    extra = {"lifespan": None} if _takes_lifespan(lookup) else {}
+    extra = {"lifespan": None} if takes_lifespan(lookup) else {}
     if extra and not inspect.iscoroutinefunction(lookup):
         raise ConfigurationError("webhook_sender: a secrets function that takes lifespan must be `async def`")
     try:
@@ -40,16 +40,15 @@ def require_lookup(lookup: Lookup) -> None:
 
 
 def with_lifespan(lookup: Lookup, lifespan: Lifespan | None) -> Lookup:
-    """Give the function the app's lifespan, if it takes that. Raises RetryLater until the lifespan has started."""
-    if not _takes_lifespan(lookup):
-        return lookup
+    """Give the function the app's lifespan. Raises RetryLater until that has started."""
     if lifespan is None or not lifespan.is_defined:
         raise DefinitiveError("the secrets function takes lifespan, so pass lifespan= to install()")
     lifespan.enter()
     return partial(lookup, lifespan=lifespan.value)
 
 
-def _takes_lifespan(lookup: Lookup) -> bool:
+def takes_lifespan(lookup: Lookup) -> bool:
+    """Return whether the function has the parameter `lifespan`."""
     try:
         return "lifespan" in inspect.signature(lookup).parameters
     except (TypeError, ValueError):

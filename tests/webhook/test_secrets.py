@@ -197,7 +197,7 @@ def test_a_sender_with_a_name_is_registered_with_its_options(monkeypatch):
     sender = webhook_sender(name="customers", secrets=lambda *_: OLD, queue="hooks", max_attempts=3)
     registered = handlers.registry.get("customers")
     assert (registered.function, registered.flow.queue, registered.retries.max_attempts) == (sender, "hooks", 3)
-    with pytest.raises(ConfigurationError, match="queue needs name="):
+    with pytest.raises(ConfigurationError, match="pass name= too, or give queue to bot"):
         webhook_sender(secrets=lambda *_: OLD, queue="hooks")
 
 
