@@ -85,7 +85,7 @@ async def approve(run_id: RunId, turn: int, is_allowed: Annotated[bool, Body(emb
         is_accepted = await outbox.asignal(run_id, name, is_allowed, signal_id=name)
     except InvalidInputError:
         raise HTTPException(409, "this run takes no more answers") from None
-    if not is_accepted:
+    if is_accepted is False:  # None means that it is stored, and waits behind other signals.
         raise HTTPException(409, "another answer came first")
 
 
