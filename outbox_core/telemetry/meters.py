@@ -102,7 +102,7 @@ class Alarm(StrEnum):
     """The broker or a Redis result backend has not taken a stored call or result for over a minute."""
 
     FAILING_WRITE = "failing_write"
-    """For over a minute, MongoDB has not taken a run's output, or a write for the calls that wait for a limit."""
+    """Output was refused or, for over a minute, MongoDB has failed for output or for calls that wait for a limit."""
 
     LONG_EVENT_CHAIN = "long_event_chain"
     """More than MAX_DEPTH events have each caused the next, so subscribers may be in a loop."""

@@ -392,6 +392,14 @@ def test_worker_needs_upgrade_fires_for_a_tagged_call_beside_a_worker_of_0_6(app
     assert len(kit.effects()) == 1
 
 
+def test_worker_needs_upgrade_fires_for_a_worker_that_starts_after_the_call(app, kit):
+    define(app, "work").apply_async(tags=USER, countdown=600)
+    kit.advance(600)
+    add_worker(app, "old@host", is_old=True)
+    with pytest.warns(OutboxWarning, match="runs with tags.*old@host"):
+        kit.drain_and_run_all()
+
+
 @pytest.mark.usefixtures("kit")
 def test_worker_needs_upgrade_passes_beside_new_or_stopped_workers_and_reads_nothing_without_tags(app, recwarn):
     add_worker(app, "new@host", is_old=False)

@@ -110,10 +110,16 @@ class Buffer:
         self.page = None
         self.must_find_end = True
 
-    def discard(self, error: Exception | None = None) -> None:
+    def refuse(self, error: Exception) -> None:
+        """Discard the items, and raise an alarm. The error cannot fail a task whose handler has written them."""
+        self.error = error
+        self.discard()
+        text = f"output of task {self.task_id} of tenant {self.tenant_id} was refused: {error}"
+        self._meters.alarm(Alarm.FAILING_WRITE, "refused output", text)
+
+    def discard(self) -> None:
         """Store nothing more, because of an error or because the run has lost its claim."""
         self.is_discarding = True
-        self.error = error
         self.entries.clear()
         self.size = 0
         self.page = None

@@ -176,4 +176,4 @@ def _sent_together(due: Sequence[Buffer]) -> list[Buffer]:
 
 def _refuse(buffer: Buffer, error: Exception) -> None:
     _logger.error("the output of task %s cannot be stored: %s", buffer.task_id, error)
-    buffer.discard(error)
+    buffer.refuse(error)

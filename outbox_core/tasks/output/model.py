@@ -26,6 +26,9 @@ MAX_PAGE_ITEMS = 500
 _LEAST_ITEM_BYTES = 32
 """A shorter value counts as this long, which bounds the number of a stream's items."""
 
+EMPTY = b'""'
+"""The value that replaces a part's items if its new attempt writes none. It adds nothing to a reader's text."""
+
 
 @dataclass(frozen=True, slots=True)
 class OutputItem:
@@ -66,8 +69,9 @@ class Entry(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The number of bytes that it counts for in its stream."""
-        return max(len(self.data), _LEAST_ITEM_BYTES)
+        """The number of bytes that it counts for in its stream. One that only clears a part fits even in a full one."""
+        only_clears = self.is_first and self.data == EMPTY
+        return 0 if only_clears else max(len(self.data), _LEAST_ITEM_BYTES)
 
 
 class Position(NamedTuple):

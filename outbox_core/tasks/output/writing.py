@@ -16,6 +16,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from outbox_core.common.background import in_background
 from outbox_core.common.system import retry_transient
+from outbox_core.common.tags import TRACED_TAGS
 from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import assigned
@@ -23,7 +24,7 @@ from outbox_core.errors import AccessDeniedError, ConfigurationError, InvalidInp
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.output.buffers import Buffer
-from outbox_core.tasks.output.model import MAX_VALUE_BYTES, Entry
+from outbox_core.tasks.output.model import EMPTY, MAX_VALUE_BYTES, Entry
 from outbox_core.tasks.output.streams import stream_of, writer_of
 from outbox_core.tasks.sending.older_workers import check_older_workers
 from outbox_core.tasks.threads import value_in_run
@@ -42,9 +43,6 @@ _stored_step: ContextVar[str] = ContextVar("outbox_output_step", default="")
 
 _HANDLERS = -1
 """The section of a task's handlers."""
-
-_EMPTY = b'""'
-"""The value that replaces a part's items if its new attempt writes none. It adds nothing to a reader's text."""
 
 
 class TaskOutput:
@@ -199,11 +197,11 @@ class RunOutput:
             read = partial(self._read_parts, self._task.app.outbox.store.output)
             self._earlier_parts.update(in_background("reading output", read).result())
             self._must_read_parts = False
-        with self._lock, suppress(InvalidInputError):  # A full stream takes no item.
+        with self._lock:
             while self._finished:
                 place = self._finished.pop()
                 if place not in self._begun and self._part(place) in self._earlier_parts:
-                    self._add(_EMPTY, place)
+                    self._add(EMPTY, place)
 
     def _read_parts(self, store: OutputStore) -> Collection[str]:
         """Wait while MongoDB is down. A role that may not read output must still run the tasks that write none."""
@@ -240,9 +238,10 @@ class RunOutput:
         self.flush()
 
     def check_workers(self) -> None:
-        """If the run has written, report the workers of an earlier release, which would not pass its stream on."""
-        if self._open is not None:
-            check_older_workers(self._task.app.outbox.store, self._run.runtime.checks, self._task.name, "writes output")
+        """Report the workers of an earlier release, if they would not pass on the run's stream or tags."""
+        if self._open is not None or TRACED_TAGS in self._run.effect.trace:
+            use = "writes output" if self._open else "runs with tags"
+            check_older_workers(self._task.app.outbox.store, self._run.runtime.checks, self._task.name, use)
 
     def require_stored(self) -> None:
         """Flush, and raise the error for which accepted items could not be stored, if there is one."""

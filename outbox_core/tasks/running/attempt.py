@@ -346,13 +346,14 @@ class Attempt:
         return self._with_result(outcome)
 
     def _call(self, body: Callable[[], Any], hard: timedelta | None, soft: timedelta | None) -> Outcome:
-        """Call the body. Refused output fails a run that would otherwise succeed, wait or be repeated."""
+        """Call the body. Refused output fails a run that would otherwise succeed, wait, be ignored or be repeated."""
         request = self.task.request
         canvas = (request.callbacks, request.chain, request.chord)
         try:
             stopped = self._call_with_limits(body, hard, soft)
         except Exception as error:
-            if self._retry.call is not None or self.postponement(error) or isinstance(error, Reject):
+            is_ignored = isinstance(error, Ignore) and not self._check.has_seen_revocation
+            if self._retry.call is not None or self.postponement(error) or isinstance(error, Reject) or is_ignored:
                 self._require_output(canvas)
             raise
         if stopped is None:

@@ -2,10 +2,11 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 from celery import chain, chord, group
-from celery.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import Ignore, SoftTimeLimitExceeded
 
 from outbox_core import Batch, ConfigurationError, DurableTask, EffectNotFoundError, InvalidInputError, OutputPage
 from outbox_core.engine.run.running import time_limits
@@ -369,6 +370,50 @@ def test_a_task_whose_items_were_refused_fails_its_chord(app, kit, say, monkeypa
     result = chord([say.si("lost"), say.si()], say.si()).delay()
     kit.drain_and_run_all()
     assert result.state == "FAILURE"
+
+
+def test_a_task_whose_items_were_refused_fails_instead_of_being_ignored(app, kit, monkeypatch):
+    @app.task(name="shop.ask", bind=True)
+    def ask(self):
+        self.output.write("question")
+        raise Ignore
+
+    monkeypatch.setattr(app.outbox.store.output, "insert", Mock(side_effect=AccessDeniedError("not authorized")))
+    result = ask.delay()
+    kit.drain_and_run_all()
+    assert result.state == "FAILURE"
+
+
+def test_refused_items_of_a_handler_raise_an_alarm(app, kit, monkeypatch):
+    def on_success(self, *_):
+        self.output.write("goodbye")
+
+    @app.task(name="shop.leave", on_success=on_success)
+    def leave():
+        pass
+
+    alarm = Mock()
+    monkeypatch.setattr(type(app.outbox.runtime.meters), "alarm", alarm)
+    monkeypatch.setattr(app.outbox.store.output, "insert", Mock(side_effect=AccessDeniedError("not authorized")))
+    result = leave.delay()
+    kit.drain_and_run_all()
+    assert result.state == "SUCCESS"
+    alarm.assert_called_once_with(
+        "failing_write", "refused output", f"output of task {result.id} of tenant default was refused: not authorized"
+    )
+
+
+def test_a_failed_attempts_items_are_cleared_in_a_full_stream(app, kit, monkeypatch):
+    @app.task(name="shop.flood", bind=True)
+    def flood(self):
+        if not self.request.retries:
+            self.output.write("x" * 98)
+            raise self.retry(countdown=1)
+
+    monkeypatch.setattr("outbox_core.tasks.output.buffers.MAX_STREAM_BYTES", 100)
+    result = flood.delay()
+    kit.run_to_the_end()
+    assert (result.state, shown(app, result)) == ("SUCCESS", [""])
 
 
 def test_worker_needs_upgrade_fires_only_for_a_task_that_writes(app, kit, say, recwarn):
