@@ -114,11 +114,9 @@ def with_sent_tags(app: Any, name: str, options: dict[str, Any]) -> dict[str, An
 
 def received_tags(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> Mapping[str, object]:
     """Return the tags of a broker message as they were sent, if they are valid. Others are the application's own."""
-    options: dict[str, Any] = {
-        "stamped_headers": headers.get("stamped_headers"),
-        TAGS: properties.get(TAGS) or headers.get(SENT_TAGS),
-    }
-    return options[TAGS] if given_tags(options) else {}
+    tags = properties.get(TAGS) or headers.get(SENT_TAGS) or {}
+    is_valid = given_tags({"stamped_headers": headers.get("stamped_headers"), TAGS: tags})
+    return tags if is_valid else {}
 
 
 def _fail_check(task: Any, problem: str) -> None:
