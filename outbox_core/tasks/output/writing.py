@@ -16,7 +16,6 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from outbox_core.common.background import in_background
 from outbox_core.common.system import retry_transient
-from outbox_core.common.tags import TRACED_TAGS
 from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import assigned
@@ -153,9 +152,11 @@ class RunOutput:
     def _add(self, data: bytes, place: str | int) -> None:
         if self._open is None:
             run = self._run
-            buffer = Buffer(run.effect, run.claim_id, run.runtime.meters)
-            self._open = (self._task.app.outbox.store.output_flusher, buffer)
+            store = self._task.app.outbox.store
+            self._open = (store.output_flusher, Buffer(run.effect, run.claim_id, run.runtime.meters))
             run.job.result.has_output = True
+            check = partial(check_older_workers, store, run.runtime.checks, self._task.name, "writes output")
+            in_background("checking workers", check)  # A silent MongoDB must not take the run past its time limit.
         flusher, buffer = self._open
         step = place if isinstance(place, str) else ""
         flusher.add(buffer, Entry(data, step, self._part(place), is_first=place not in self._begun))
@@ -236,12 +237,6 @@ class RunOutput:
         with suppress(SoftTimeLimitExceeded):
             self.flush()
         self.flush()
-
-    def check_workers(self) -> None:
-        """Report the workers of an earlier release, if they would not pass on the run's stream or tags."""
-        if self._open is not None or TRACED_TAGS in self._run.effect.trace:
-            use = "writes output" if self._open else "runs with tags"
-            check_older_workers(self._task.app.outbox.store, self._run.runtime.checks, self._task.name, use)
 
     def require_stored(self) -> None:
         """Flush, and raise the error for which accepted items could not be stored, if there is one."""

@@ -195,7 +195,6 @@ class Attempt:
         if self._lost is not None:
             raise self._lost
         self._steps.output.flush_after_body()
-        self._steps.output.check_workers()
         self._defer_states()
         if (
             self._retry.call is not None

@@ -44,8 +44,6 @@ class Received(NamedTuple):
     queue: str
     serializer: str
     text: str
-    runs_if_duplicate: bool = False
-    """Whether it runs from the broker if a call has its id. Tags alone must not keep a message from running."""
 
 
 def store_received(app: Any, messages: Sequence[Received]) -> list[str]:
@@ -68,17 +66,16 @@ def store_received(app: Any, messages: Sequence[Received]) -> list[str]:
     duplicates = retry_transaction(tenant, outbox.runtime, write).duplicates
     keys = [task_key(DEFAULT_TENANT, task_id) for task_id in duplicates]
     stored = {task.task_id: task for task in tenant.effects.stored(keys).values()} if keys else {}
-    reused_ids = duplicates.intersection(one.task_id for one in messages if one.runs_if_duplicate)
-    reasons = dict.fromkeys(reused_ids, "another call has its id")
-    for call in calls:
-        if _is_in_other_canvas(call, stored.get(call.task_id)):
-            reasons[call.task_id] = "a call in another canvas has its id"
+    in_other_canvas = {call.task_id for call in calls if _is_in_other_canvas(call, stored.get(call.task_id))}
     for call in calls:
         if call.task_id in stored:
-            _check_duplicate(app, call, stored[call.task_id], is_dropped=call.task_id not in reasons)
-    for task_id in duplicates.difference(reasons):
+            _check_duplicate(app, call, stored[call.task_id], is_dropped=call.task_id not in in_other_canvas)
+    for task_id in duplicates - in_other_canvas:
         _logger.warning("the message for task %s is ignored, because a call with its id is stored already", task_id)
-    return [reasons.get(message.task_id, problem) for message, problem in zip(messages, problems, strict=True)]
+    return [
+        "a call in another canvas has its id" if message.task_id in in_other_canvas else problem
+        for message, problem in zip(messages, problems, strict=True)
+    ]
 
 
 def _is_in_other_canvas(call: NewTask, stored: StoredEffect | None) -> bool:

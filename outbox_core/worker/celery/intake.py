@@ -71,14 +71,10 @@ class Intake:
         service = self._consumer.outbox_service
         if service is None or service.dispatcher is None or task.name.startswith("outbox."):
             return False
-        return self._has_options(task) or bool(_tags_of(message))
-
-    def _has_options(self, task: Any) -> bool:
-        """Return whether the task has a limit, key or batch."""
-        runtime = self._consumer.outbox_service.outbox.runtime
+        runtime = service.outbox.runtime
         bot_id = task_bot_id(task.name)
         handler = runtime.tasks.get(bot_id)
-        return bool((handler and handler.has_keys) or runtime.quotas(bot_id))
+        return bool((handler and handler.has_keys) or runtime.quotas(bot_id) or _tags_of(message))
 
     def _read(self, task: Any, message: Any, body: Any) -> Received | None:
         delivery = message.delivery_info or {}
@@ -92,20 +88,13 @@ class Intake:
                 return None
             serializer = serializer_name(message.content_type)
             text = encode_message({**fields, SENT_TAGS: _tags_of(message)}, serializer, MAX_CANVAS_BYTES)
-            runs_if_duplicate = not self._has_options(task) and not delivery.get("redelivered")
-            return Received(task.name, fields["id"], queue, serializer, text, runs_if_duplicate)
+            return Received(task.name, fields["id"], queue, serializer, text)
         except Exception as error:  # noqa: BLE001 - Celery's handler reports a malformed message
             self._report(task.name, f"reading it raised {type(error).__name__}")
             return None
 
     def _submit(self) -> None:
-        """Submit the first messages. One that repeats an id begins the next group, so it finds the stored call."""
-        by_id: dict[str, Received] = {}
-        for one in self._waiting[: 1 if self._crashes else _MAX_AT_ONCE]:
-            if one.message.task_id in by_id:
-                break
-            by_id[one.message.task_id] = one.message
-        messages = list(by_id.values())
+        messages = [one.message for one in self._waiting[: 1 if self._crashes else _MAX_AT_ONCE]]
         self._pool.submit([PoolCall("store_messages", (messages,), _TIME_LIMIT_S, self._on_stored)])
 
     def _on_stored(self, problems: Sequence[str] | None) -> None:
@@ -136,7 +125,7 @@ class Intake:
         checks_of(self._consumer.app).report(Check.MESSAGE_BYPASSES_OPTIONS, name, detail, example=task_id)
 
 
-def _tags_of(message: Any) -> Mapping[str, object]:
+def _tags_of(message: Any) -> Mapping[str, str]:
     return received_tags(message.headers or {}, message.properties or {})
 
 

@@ -1,6 +1,8 @@
 """What `self.output.write` stores, in `OutboxTest`."""
 
 import asyncio
+import re
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
@@ -15,6 +17,7 @@ from outbox_core.testing import OutboxTest
 from tests.tasks.kit_apps import installed_app
 from tests.tasks.output.reading import OPERATOR, pages, shown, values
 from tests.tasks.test_tags import add_worker
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T35")
 
@@ -422,8 +425,18 @@ def test_worker_needs_upgrade_fires_only_for_a_task_that_writes(app, kit, say, r
     kit.drain_and_run_all()
     assert not recwarn
     result = say.delay("said")
-    with pytest.warns(OutboxWarning, match="writes output.*old@host"):
-        kit.drain_and_run_all()
+    kit.drain_and_run_all()
+    wait_until(lambda: recwarn.list)
+    assert re.search("writes output.*old@host", str(recwarn.pop(OutboxWarning).message))
+    assert result.successful()
+
+
+def test_a_run_does_not_wait_for_the_check_of_workers(kit, say, monkeypatch):
+    answers = threading.Event()
+    monkeypatch.setattr("outbox_core.tasks.output.writing.check_older_workers", lambda *_: answers.wait())
+    result = say.delay("said")
+    kit.drain_and_run_all()
+    answers.set()
     assert result.successful()
 
 
