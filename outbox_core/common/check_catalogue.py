@@ -258,7 +258,7 @@ class Check(Enum):
         "message-bypasses-options",
         Stage.REPORT,
         "The message cannot be stored, so it runs untagged, and outside its task's limit, order, merging or batch.",
-        "Send it to one queue with an id of its own, or call `install` in the service that sends it.",
+        "Send it to one queue, with any tags in the header `outbox_tags`, or store it with `durable=True`.",
     )
     CALL_WITHOUT_KEY = (
         "call-without-key",

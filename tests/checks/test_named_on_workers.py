@@ -1,11 +1,9 @@
 """Calls by name and broker messages for tasks with keys, on real workers."""
 
-import json
 from itertools import pairwise
 
 import pytest
 from celery import Celery, chain, chord, group
-from redis import Redis
 
 from tests.tasks.conftest import deploy  # noqa: F401 - a fixture
 from tests.waiting import wait_until
@@ -88,7 +86,7 @@ def test_a_message_with_tags_is_stored_with_them(shop):
     shop.worker()
     with Celery(broker=shop.redis.url, backend=shop.redis.url, set_as_current=False) as sender:
         results = [
-            sender.send_task("tasks.export", tags={"user": 1}),
+            sender.send_task("tasks.export", tags={"user": 1}, headers={"outbox_tags": {"user": 1}}),
             sender.send_task("tasks.export", headers={"outbox_tags": {"user": 2}}),  # RabbitMQ carries only this.
             shop.app.send_task("tasks.export", tags={"user": 3}),
             sender.send_task("tasks.export"),
@@ -99,27 +97,16 @@ def test_a_message_with_tags_is_stored_with_them(shop):
     assert sorted(one["tags"] for one in stored) == [[f"user={user}", f"^user={user}"] for user in (1, 2, 3)]
 
 
-def test_tagged_messages_with_one_id_all_run_unless_one_is_redelivered(shop):
+def test_messages_with_tags_but_no_header_all_run_from_the_broker(shop):
     with (shop.folder / "tasks.py").open("a") as module:
         module.write(TAGGED)
-    with Celery(broker=shop.redis.url, set_as_current=False) as sender:
-        for _ in range(4):
-            sender.send_task("tasks.export", task_id="again", tags={"user": 1})
-        sender.send_task("tasks.export", task_id="last", tags={"user": 1})
-    with Redis.from_url(shop.redis.url) as broker:
-        second = json.loads(broker.lindex("celery", -2))
-        second["properties"]["delivery_info"]["redelivered"] = True  # As kombu restores a message.
-        broker.lset("celery", -2, json.dumps(second))
     worker = shop.worker()
-    shop.app.AsyncResult("last").get(30)
-
-    def runs():
-        return worker.log.read_text().count("Task tasks.export[again] succeeded")
-
-    wait_until(lambda: runs() >= 3)
-    assert runs() == 3
-    assert "another call has its id" in worker.log.read_text()
-    assert worker.log.read_text().count("the message for task again is ignored") == 1
+    with Celery(broker=shop.redis.url, set_as_current=False) as sender:
+        for _ in range(3):
+            sender.send_task("tasks.export", task_id="again", tags={"user": 1})
+    wait_until(lambda: worker.log.read_text().count("Task tasks.export[again] succeeded") == 3)
+    assert "its tags are not in the header outbox_tags" in worker.log.read_text()
+    assert shop.database["trigger_effects"].count_documents({"bot_id": "tasks.export"}) == 0
 
 
 def test_message_bypasses_options_passes_the_members_of_canvases(shop):

@@ -12,6 +12,7 @@ import pytest
 from celery import Task, chain, chord, group
 
 from outbox_core import Batch, InvalidInputError, Match, OutboxWarning, install
+from outbox_core.common.checks import checks_of
 from outbox_core.common.tags import TAGS, TRACED_TAGS
 from outbox_core.engine.model.effect import STORE_CALLS, NewTask
 from outbox_core.engine.store.workers import MongoWorkers
@@ -383,6 +384,17 @@ def test_a_message_for_another_service_has_its_tags_in_a_header(app):
     assert received_tags(options["headers"], {}) == {"user": "42"}
     assert received_tags({"stamped_headers": ["tags"]}, {"tags": USER}) == {}
     assert received_tags({}, {"tags": {"a b": [1]}}) == {}
+    assert received_tags({"outbox_tags": {"user": 42}}, {"tags": ["own"]}) == {"user": 42}
+
+
+@pytest.mark.usefixtures("kit")
+def test_a_message_with_a_given_id_has_the_header_only_with_the_defaults_of_0_7(app):
+    options = {"tags": USER, "task_id": "order-17"}
+    checks_of(app).is_0_7 = True
+    assert "outbox_tags" in with_sent_tags(app, "billing.export", options)["headers"]
+    checks_of(app).is_0_7 = False
+    with pytest.warns(OutboxWarning, match="message-bypasses-options:billing.export"):
+        assert with_sent_tags(app, "billing.export", options) == options
 
 
 def test_worker_needs_upgrade_fires_for_a_tagged_call_beside_a_worker_of_0_6(app, kit):
@@ -392,11 +404,11 @@ def test_worker_needs_upgrade_fires_for_a_tagged_call_beside_a_worker_of_0_6(app
     assert len(kit.effects()) == 1
 
 
-def test_worker_needs_upgrade_fires_for_a_worker_that_starts_after_the_call(app, kit):
-    define(app, "work").apply_async(tags=USER, countdown=600)
-    kit.advance(600)
+def test_worker_needs_upgrade_fires_for_a_tagged_schedule(app, kit):
+    app.outbox.schedule_task("often", define(app, "work").s().set(tags=USER), every="10s")
     add_worker(app, "old@host", is_old=True)
-    with pytest.warns(OutboxWarning, match="runs with tags.*old@host"):
+    kit.advance(11)
+    with pytest.warns(OutboxWarning, match="is called with tags.*old@host"):
         kit.drain_and_run_all()
 
 

@@ -27,7 +27,7 @@ OWN_TAGS = "outbox_own_tags"
 """An internal option with a signature's own tags, because Celery replaces its option `tags` with that of its canvas."""
 
 SENT_TAGS = "outbox_tags"
-"""The header with the tags of a broker message. On RabbitMQ, a message does not carry the option itself."""
+"""The header with the tags of a broker message, which asks a worker to store it."""
 
 acting_for_tags: ContextVar[Mapping[str, str] | None] = ContextVar("outbox_tags", default=None)
 """The tags that new calls inherit instead of the running task's, as when one of the outbox's tasks calls an undo."""
@@ -98,7 +98,8 @@ def _given_dicts(options: Mapping[str, Any]) -> list[Mapping[Any, Any]]:
 def with_sent_tags(app: Any, name: str, options: dict[str, Any]) -> dict[str, Any]:
     """Return the options of a call that is sent as a message, and check that no durable task loses their tags.
 
-    A task that is called by name may be durable in its own service, so its tags are added to the headers.
+    A task that is called by name may be durable in its own service, so its tags are added to the headers. A worker then
+    stores the call, and ignores later ones with its id. Release 0.6.0 ran those, so that needs `strict="0.7"`.
     """
     tags = given_tags(options)
     if not tags:
@@ -109,14 +110,19 @@ def with_sent_tags(app: Any, name: str, options: dict[str, Any]) -> dict[str, An
         checks_of(app).report(Check.TAGS_NOT_INHERITED, later["task"], problem)
     if options.get("task_type"):
         return options
+    if options.get("task_id") and not checks_of(app).is_0_7:
+        problem = f'task {name}: without strict="0.7", a message with tags and a given task id is not stored'
+        checks_of(app).report(Check.MESSAGE_BYPASSES_OPTIONS, name, problem)
+        return options
     return {**options, "headers": {**(options.get("headers") or {}), SENT_TAGS: tags}}
 
 
 def received_tags(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> Mapping[str, object]:
     """Return the tags of a broker message as they were sent, if they are valid. Others are the application's own."""
-    tags = properties.get(TAGS) or headers.get(SENT_TAGS) or {}
-    is_valid = given_tags({"stamped_headers": headers.get("stamped_headers"), TAGS: tags})
-    return tags if is_valid else {}
+    for tags in (properties.get(TAGS, {}), headers.get(SENT_TAGS, {})):
+        if given_tags({"stamped_headers": headers.get("stamped_headers"), TAGS: tags}):
+            return dict(tags)
+    return {}
 
 
 def _fail_check(task: Any, problem: str) -> None:

@@ -74,7 +74,14 @@ class Intake:
         runtime = service.outbox.runtime
         bot_id = task_bot_id(task.name)
         handler = runtime.tasks.get(bot_id)
-        return bool((handler and handler.has_keys) or runtime.quotas(bot_id) or _tags_of(message))
+        if (handler and handler.has_keys) or runtime.quotas(bot_id):
+            return True
+        if not _tags_of(message):
+            return False
+        if SENT_TAGS not in (message.headers or {}):  # Its sender may reuse ids, and a stored call would absorb those.
+            self._report(task.name, f"its tags are not in the header {SENT_TAGS}")
+            return False
+        return True
 
     def _read(self, task: Any, message: Any, body: Any) -> Received | None:
         delivery = message.delivery_info or {}
@@ -125,7 +132,7 @@ class Intake:
         checks_of(self._consumer.app).report(Check.MESSAGE_BYPASSES_OPTIONS, name, detail, example=task_id)
 
 
-def _tags_of(message: Any) -> Mapping[str, str]:
+def _tags_of(message: Any) -> Mapping[str, object]:
     return received_tags(message.headers or {}, message.properties or {})
 
 
