@@ -46,7 +46,7 @@ _WATCHED = 30
 _WARM_UP_S = 2
 _REPORTING_JOB_S = 0.5
 _ARRIVALS_PER_S = 20
-_LONGEST_WAIT_S = 150
+_LONGEST_WAIT_S = 400
 
 
 def _large(bench: Bench) -> int:
