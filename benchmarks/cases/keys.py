@@ -12,6 +12,7 @@ ready, divided by what the rate allows. A wait runs from when the first worker i
 - `limits-passing` has 30 calls of other users between 100,000 and 10,000 calls of one user, and waits for the last of
   the 30. In `limits-passing-two` every call has its own user, and the full key is a host.
 - `limits-middle` has one call in the middle of 100,000 calls of different keys, each of which is full for an hour.
+  Each worker searches from a random key, so the wait varies up to the time that parking all of them takes.
 - `limits-claim` sends 200 calls of new keys at 20 a second, beside 10 and then 100,000 keys with one parked call each.
   It counts all that MongoDB examines meanwhile, including for polls and sweeps.
 - `limits-overrides` counts what idle workers read in a minute, which includes their periodic checks. Two deployments
@@ -46,7 +47,7 @@ _WATCHED = 30
 _WARM_UP_S = 2
 _REPORTING_JOB_S = 0.5
 _ARRIVALS_PER_S = 20
-_LONGEST_WAIT_S = 400
+_LONGEST_WAIT_S = 600
 
 
 def _large(bench: Bench) -> int:
