@@ -144,10 +144,7 @@ _SIZING = (
     _sizing("CPU ms per task", "cost-busy", "store"),
     _sizing("Commands per task", "cost-busy", "commands"),
     _sizing("CPU ms/s per idle worker, with 8 workers", "cost-idle", "idle_mongodb"),
-    _sizing("The same with 24 workers", "cost-idle-24", "idle_mongodb"),
     _sizing("CPU for an application's insert with 8 idle workers, relative to none", "cost-idle", "write_ratio"),
-    _sizing("The same with 24 workers", "cost-idle-24", "write_ratio"),
-    _sizing("The same with 8 workers and 20 processes that follow events", "cost-followers", "write_ratio"),
 )
 _FLEET = (
     _fleet("1 worker, tasks/s", "1", "rate", NEITHER),
