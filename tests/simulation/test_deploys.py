@@ -259,6 +259,8 @@ def test_another_service_claims_neither_a_match_nor_its_call(site):
         ("shop_ordered", "shop-0"),
         ("billing_plain", "billing-1"),
     }
+    queues = {(row["bot_id"], row.get("queue")) for row in claimed}
+    assert queues == {("shop_ordered", "celery"), ("billing_plain", "billing")}
 
 
 @pytest.mark.parametrize("name", ["billing", "shop"])
