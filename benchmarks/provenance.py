@@ -41,7 +41,8 @@ def _describe(subject: str, run: dict[str, Any]) -> str:
     rounds = f"{run['rounds']} round{'s' * (run['rounds'] > 1)}"
     machine = "; ".join(run["machine"][name] for name in ("processor", "memory", "system", "disk"))
     day = run["began"].split()[0]
-    text = textwrap.fill(f"{subject} come from one run of {rounds}, on {day}: {machine}.", 120, break_on_hyphens=False)
+    sentence = f"{subject} come from one run with at least {rounds} of each case, on {day}: {machine}."
+    text = textwrap.fill(sentence, 120, break_on_hyphens=False)
     return f"{text}\n\n{_QUICK}" if run["quick"] else text
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -280,13 +279,19 @@ def _pages(case: dict[str, Any]) -> str:
         return f"Flower's pages and the commands were {NOT_MEASURED}."
     table = case["tables"][0]
     stored = table["title"].split()[0]
-    page, command = (
-        number(max(_median(row[1]) for row in table["rows"] if re.match(kind, row[0]))) for kind in ("`/", "`outbox")
-    )
+    page, page_ms = _slowest(table, "`/")
+    command, command_ms = _slowest(table, "`outbox")
     return (
-        f"With {stored} stored tasks, the slowest page of Flower's Outbox tab takes {page} ms.\n"
-        f"The slowest command that inspects them takes {command} ms, excluding Python's start."
+        f"With {stored} stored tasks, the slowest page of Flower's Outbox tab is {page}, at {page_ms} ms.\n"
+        f"The slowest command that inspects them is {command}, at {command_ms} ms without Python's start."
     )
+
+
+def _slowest(table: dict[str, Any], prefix: str) -> tuple[str, str]:
+    """Return the name and the time of the slowest row whose name begins with `prefix`."""
+    times = {row[0]: _median(row[1]) for row in table["rows"] if row[0].startswith(prefix)}
+    name = max(times, key=times.__getitem__)
+    return name, number(times[name])
 
 
 def _line(cells: Sequence[str]) -> str:

@@ -12,7 +12,8 @@ ready, divided by what the rate allows. A wait runs from when the first worker i
 - `limits-passing` has 30 calls of other users between 100,000 and 10,000 calls of one user, and waits for the last of
   the 30. In `limits-passing-two` every call has its own user, and the full key is a host.
 - `limits-middle` has one call in the middle of 100,000 calls of different keys, each of which is full for an hour.
-  Each worker searches from a random key, so the wait varies up to the time that parking all of them takes.
+  Each worker goes through the keys from a random one, and parks their calls. The wait therefore varies between runs,
+  and can be as long as it takes to park all the calls.
 - `limits-claim` sends 200 calls of new keys at 20 a second, beside 10 and then 100,000 keys with one parked call each.
   It counts all that MongoDB examines meanwhile, including for polls and sweeps.
 - `limits-overrides` counts what idle workers read in a minute, which includes their periodic checks. Two deployments
@@ -47,7 +48,8 @@ _WATCHED = 30
 _WARM_UP_S = 2
 _REPORTING_JOB_S = 0.5
 _ARRIVALS_PER_S = 20
-_LONGEST_WAIT_S = 600
+_LONGEST_WAIT_S = 150
+_LONGEST_SEARCH_S = 600
 
 
 def _large(bench: Bench) -> int:
@@ -101,9 +103,9 @@ def _parking(task: str, others: int, bench: Bench) -> Figures:
     return figures
 
 
-def _waits(site: Deployment, watched: range) -> Figures:
+def _waits(site: Deployment, watched: range, timeout_s: float) -> Figures:
     with site.workers() as ready_at:
-        waits = [at - ready_at for at in site.start_times(watched, _LONGEST_WAIT_S)]
+        waits = [at - ready_at for at in site.start_times(watched, timeout_s)]
     return {"median wait": percentile(waits, 0.5), "longest wait": max(waits)}
 
 
@@ -113,7 +115,7 @@ def _passing(task: str, keys_of: Callable[[int], Keys], bench: Bench) -> Figures
         site.store(task, map(keys_of, range(ahead)))
         watched = site.store(task, (Keys(f"other-{index}", f"other-{index}") for index in range(_WATCHED)))
         site.store(task, map(keys_of, range(ahead, ahead + ahead // 10)))
-        return _waits(site, watched)
+        return _waits(site, watched, _LONGEST_WAIT_S)
 
 
 def _middle(bench: Bench) -> Figures:
@@ -123,7 +125,7 @@ def _middle(bench: Bench) -> Figures:
         site.store("hourly", map(Keys, _users(range(count // 2))))
         watched = site.store("hourly", [Keys("other")])
         site.store("hourly", map(Keys, _users(range(count // 2, count))))
-        return _waits(site, watched)
+        return _waits(site, watched, _LONGEST_SEARCH_S)
 
 
 def _examined(bench: Bench, site: Deployment) -> tuple[float, float]:

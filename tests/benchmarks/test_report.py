@@ -122,7 +122,7 @@ def test_a_partial_run_replaces_only_its_cases_and_is_named(tmp_path: Path, monk
 
     page = report.PAGE.read_text("utf-8")
     assert "| Chord of 1,000 tasks, seconds | **1.00** | 4.00 | 0.25 |" in page
-    assert "The figures of `chords` come from one run of 1 round, on 2030-01-02" in page
+    assert "The figures of `chords` come from one run with at least 1 round of each case, on 2030-01-02" in page
     published = json.loads(report.STORED.read_text("utf-8"))
     assert published["began"] == stored()["began"]
     assert published["cases"] | {"chords": None} == stored()["cases"] | {"chords": None}
@@ -160,7 +160,8 @@ def test_a_run_is_described_with_its_rounds_and_machine(*, quick: bool) -> None:
     machine = {"processor": "A", "memory": "8 GB", "system": "Linux", "disk": "ext4"}
     cases = {"chords": case({}), "sender": case({})}
     text = run_of({"began": "2026-01-01 10:00", "machine": machine, "rounds": 2, "quick": quick, "cases": cases})
-    assert text.startswith("The figures come from one run of 2 rounds, on 2026-01-01: A; 8 GB; Linux; ext4")
+    beginning = "The figures come from one run with at least 2 rounds of each case, on 2026-01-01: A; 8 GB; Linux; ext4"
+    assert text.startswith(beginning)
     assert ("not representative" in text) == quick
 
 

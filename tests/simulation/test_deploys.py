@@ -255,12 +255,10 @@ def test_another_service_claims_neither_a_match_nor_its_call(site):
     site.run_for(2)
     assert len(site.runs) == 2 * len(published)
     claimed = [row for row in site.simulation.server.versions if row["state"] == "claimed"]
-    assert {(row["bot_id"], row["claimed_by"]) for row in claimed} == {
-        ("shop_ordered", "shop-0"),
-        ("billing_plain", "billing-1"),
+    assert {(row["bot_id"], row["claimed_by"], row.get("queue")) for row in claimed} == {
+        ("shop_ordered", "shop-0", "celery"),
+        ("billing_plain", "billing-1", "billing"),
     }
-    queues = {(row["bot_id"], row.get("queue")) for row in claimed}
-    assert queues == {("shop_ordered", "celery"), ("billing_plain", "billing")}
 
 
 @pytest.mark.parametrize("name", ["billing", "shop"])
