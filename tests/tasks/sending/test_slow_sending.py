@@ -111,7 +111,7 @@ def slow_link(shop, **speed):
 def test_an_applications_durable_call_ends_in_time_although_the_broker_is_slow(site, rabbit):
     shop = site(rabbit=rabbit, task_send_sent_event=True)
     relay, slowed = slow_link(shop, reply_delay_s=2)
-    with relay, slowed:
+    with relay as link, slowed:
         for first in range(0, 40, 10):  # The later canvases find a connection that an earlier one has opened.
             members = [ordinary(shop, number) for number in range(first, first + 10)]
             with within(CALL_S, "a canvas"):
@@ -120,11 +120,14 @@ def test_an_applications_durable_call_ends_in_time_although_the_broker_is_slow(s
                 shop.add.apply_async((1, 2), countdown=600).revoke()
         with within(CALL_S, "a canvas of ordinary members"):
             group(shop.add.s(1, 2), *(ordinary(shop, number) for number in range(40, 50))).delay()
-        assert 0 < stored(shop, "outbox.publish") < 50
+        # At 2 s a reply, the event and the declaration of the queue take all 6 s that a call may wait for the broker.
+        with link.slowed(reply_delay_s=0.8), within(CALL_S, "a canvas that is partly published"):
+            group(shop.add.s(1, 2), *(ordinary(shop, number) for number in range(50, 60))).delay()
+        assert 0 < stored(shop, "outbox.publish") < 60
     shop.worker()
-    wait_until(lambda: len(ordinary_runs(shop)) == 50, RETRIED_S, "the ordinary members run")
+    wait_until(lambda: len(ordinary_runs(shop)) == 60, RETRIED_S, "the ordinary members run")
     wait_until(lambda: not stored(shop, "outbox.publish", state={"$ne": "done"}))
-    assert ordinary_runs(shop) == Counter(range(50))
+    assert ordinary_runs(shop) == Counter(range(60))
 
 
 @BROKERS
