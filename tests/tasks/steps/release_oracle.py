@@ -29,6 +29,9 @@ class Call:
 
     `doubtful` are the waits that may or may not be open: one that a run passed just before it crashed, and one that
     began while its run was ending. A call may be held at these, but need not be.
+
+    `raised_beside_wait` are the steps whose failure the last run raised in one branch, before another branch began the
+    open wait. Such a failure is stored, so the next run raises it before that wait, whatever its release.
     """
 
     round: int = 0
@@ -45,6 +48,8 @@ class Call:
     advanced_by: set = field(default_factory=set)
     has_changed_paths: bool = False
     has_backed_off_in_branch: bool = False
+    raised_beside_wait: set = field(default_factory=set)
+    has_replay_raised_again: bool = False
     is_held: bool = False
     state: str = "unfinished"
 
@@ -114,10 +119,14 @@ class Oracle:
                 call.wait.named[release] = name in named
             if name in named:
                 self.require(call.wait or call.doubtful, name, "was named without an open wait")
-                self.require(self.may_hold(call, release), name, f"was named by the check of release {release}")
+                may_name = self.may_hold(call, release) or call.has_replay_raised_again
+                self.require(may_name, name, f"was named by the check of release {release}")
 
     def replayed(self, run):
         self.require(not run.has("worked"), run.call, "ran a step in `tasks check`")
+        call = self.calls[run.call]
+        call.has_replay_raised_again = any(("raised", {"key": key}) in run.events for key in call.raised_beside_wait)
+        self.counts["excused: named for a failure beside the wait"] += call.has_replay_raised_again
 
     def settled(self, release):
         """A release has been alone for long enough, and every signal has been sent."""
@@ -155,6 +164,7 @@ class _JudgedRun:
         self.doubtful = set(call.doubtful)
         self.reached = set()
         self.passed = set()
+        self.raised = set()
         self.answers = {}
         self.is_held = self.has_reported(Check.WORKFLOW_CHANGED)
         self.is_leaving = False
@@ -167,6 +177,7 @@ class _JudgedRun:
         call, run = self.call, self.run
         self.counts["runs"] += 1
         call.ran_on.add(run.release)
+        call.raised_beside_wait = set()
         for event, details in run.events:
             if method := getattr(self, f"on_{event}", None):
                 method(**details)
@@ -253,6 +264,7 @@ class _JudgedRun:
     def on_raised(self, key):
         """A step whose failure has ended the run is tried again."""
         self.call.ended.discard(key)
+        self.raised.add(key)
 
     def on_step_failed(self):
         """With `retry_steps`, the failure ends the run as a shutdown does."""
@@ -314,6 +326,7 @@ class _JudgedRun:
             self.begin(key, in_branch)
             self.counts["waits"] += 1
             call.wait = Wait(key, kind, beside, call.finished & self.reached)
+            call.raised_beside_wait = set(self.raised)
             call.doubtful.clear()
 
     def on_cancelled(self, key, kind, **_):

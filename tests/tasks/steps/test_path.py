@@ -381,6 +381,38 @@ def test_a_failure_beside_the_open_wait_is_retried(timed, kit, pause):
     assert (service.state, service.done) == ("succeeded", ["ship"])
 
 
+def test_the_check_lists_a_failure_that_is_stored_beside_the_open_wait(timed, kit, cli):
+    service = Service(timed, is_async=True, autoretry_for=(OSError,))
+    timed.broken.add("ship")
+
+    async def code(step):
+        has_failed = asyncio.Event()
+
+        async def shipping():
+            try:
+                await service.do(step, "ship")
+            except OSError:
+                if timed.broken:  # In the first run, the wait begins before this error has reached `gather`.
+                    has_failed.set()
+                    await asyncio.sleep(1)
+                raise
+
+        async def waiting():
+            await (has_failed.wait() if timed.broken else asyncio.sleep(0.2))
+            await step.sleep("cool-off", 5)
+
+        await asyncio.gather(shipping(), waiting())
+
+    service.start(code)
+    timed.broken.clear()
+    (found,) = cli("tasks", "check", "--yes", "--json", code=1)["departures"]
+    assert found["place"] == "a call of retry"
+    service.resume()
+    assert (service.state, service.held_at) == ("retrying", "")
+    kit.run_for(timedelta(hours=1))
+    assert (service.state, service.done) == ("succeeded", ["ship"])
+
+
 def test_a_step_that_was_cancelled_may_run_again_before_the_wait(timed):
     service = Service(timed, is_async=True)
 
