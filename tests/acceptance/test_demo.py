@@ -56,6 +56,7 @@ def play_once(folder: Path, **settings: str) -> subprocess.CompletedProcess[str]
     )
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("source", delivery_files(), ids=lambda path: path.parent.name)
 def test_the_demo_settles_every_delivery_and_leaves_nothing(source: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="demo-test-") as name:

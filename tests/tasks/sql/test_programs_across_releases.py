@@ -9,12 +9,14 @@ from itertools import count, pairwise
 
 import pytest
 
+from outbox_core.operations.limits.rollback import unpark
 from tests.acceptance.stack import ROOT
 from tests.acceptance.test_scaling import extract_release
 from tests.tasks.sql.test_programs import WorkerDriver, Workers
 from tests.tasks.steps.interpreter import register_with_files
 from tests.tasks.steps.oracle import violations
 from tests.tasks.steps.programs import generate, with_retry_steps
+from tests.tasks.steps.releases import OPERATOR
 from tests.tiers import seeds
 from tests.waiting import wait_until
 
@@ -108,6 +110,7 @@ def test_programs_keep_the_rules_in_a_rolling_deploy_and_its_rollback(deploy, se
         try:
             worker = fleet.roll(worker, fleet.new)
             fleet.roll(worker, fleet.old)
+            unpark(shop.app.outbox.store, shop.app.outbox.runtime, **OPERATOR)  # The last step of a rollback.
         finally:
             is_over.set()
     for sender in senders:
