@@ -121,6 +121,7 @@ def test_an_applications_durable_call_ends_in_time_although_the_broker_is_slow(s
         with within(CALL_S, "a canvas of ordinary members"):
             group(shop.add.s(1, 2), *(ordinary(shop, number) for number in range(40, 50))).delay()
         # At 2 s a reply, the event and the declaration of the queue take all 6 s that a call may wait for the broker.
+        # A shorter delay lets some members be published.
         with link.slowed(reply_delay_s=0.8), within(CALL_S, "a canvas that is partly published"):
             group(shop.add.s(1, 2), *(ordinary(shop, number) for number in range(50, 60))).delay()
         assert 0 < stored(shop, "outbox.publish") < 60

@@ -121,6 +121,7 @@ class Oracle:
                 self.require(call.wait or call.doubtful, name, "was named without an open wait")
                 may_name = self.may_hold(call, release) or call.has_replay_raised_again
                 self.require(may_name, name, f"was named by the check of release {release}")
+            call.has_replay_raised_again = False
 
     def replayed(self, run):
         self.require(not run.has("worked"), run.call, "ran a step in `tasks check`")

@@ -352,8 +352,11 @@ def test_a_step_in_a_branch_is_held_if_no_branch_was_in_progress(timed):
     assert (service.held_at, sorted(service.done)) == ("step 'pay'", ["ask", "scan"])
 
 
-@pytest.mark.parametrize("pause", [0, 0.05])
-def test_a_failure_beside_the_open_wait_is_retried(timed, kit, pause):
+def fail_beside_a_wait(timed, first_pause, later_pause):
+    """Start a workflow in which one branch begins a wait as a step fails in another, then repair the step.
+
+    The pauses delay the error on its way to `gather`, in the first run and in later runs.
+    """
     service = Service(timed, is_async=True, autoretry_for=(OSError,))
     timed.broken.add("ship")
 
@@ -365,6 +368,7 @@ def test_a_failure_beside_the_open_wait_is_retried(timed, kit, pause):
                 await service.do(step, "ship")
             except OSError:
                 has_failed.set()
+                pause = first_pause if timed.broken else later_pause
                 if pause:
                     await asyncio.sleep(pause)
                 raise
@@ -377,34 +381,18 @@ def test_a_failure_beside_the_open_wait_is_retried(timed, kit, pause):
 
     service.start(code)
     timed.broken.clear()
+    return service
+
+
+@pytest.mark.parametrize("pause", [0, 0.05])
+def test_a_failure_beside_the_open_wait_is_retried(timed, kit, pause):
+    service = fail_beside_a_wait(timed, first_pause=pause, later_pause=pause)
     kit.run_for(timedelta(hours=1))
     assert (service.state, service.done) == ("succeeded", ["ship"])
 
 
 def test_the_check_lists_a_failure_that_is_stored_beside_the_open_wait(timed, kit, cli):
-    service = Service(timed, is_async=True, autoretry_for=(OSError,))
-    timed.broken.add("ship")
-
-    async def code(step):
-        has_failed = asyncio.Event()
-
-        async def shipping():
-            try:
-                await service.do(step, "ship")
-            except OSError:
-                if timed.broken:  # In the first run, the wait begins before this error has reached `gather`.
-                    has_failed.set()
-                    await asyncio.sleep(1)
-                raise
-
-        async def waiting():
-            await (has_failed.wait() if timed.broken else asyncio.sleep(0.2))
-            await step.sleep("cool-off", 5)
-
-        await asyncio.gather(shipping(), waiting())
-
-    service.start(code)
-    timed.broken.clear()
+    service = fail_beside_a_wait(timed, first_pause=1, later_pause=0)
     (found,) = cli("tasks", "check", "--yes", "--json", code=1)["departures"]
     assert found["place"] == "a call of retry"
     service.resume()
