@@ -100,6 +100,13 @@ def without_inherited_tags(trace: Mapping[str, str]) -> dict[str, str]:
     return without_tags(trace) | tags_trace(given, given)
 
 
+def with_declared_tags(trace: Mapping[str, str], declared: Mapping[str, str]) -> dict[str, str]:
+    """Return a trace context with as many of a task's own tags as fit. The values that its call was given win."""
+    entries = traced_entries(trace)
+    given = {**declared, **_given_tags(entries)}
+    return without_tags(trace) | tags_trace({**read_tags(entries), **given}, given)
+
+
 def continued_tags(replaced: Mapping[str, Any], successor: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields with which the task that takes over an id keeps the tags of the replaced one, as given."""
     if TAGS not in replaced:

@@ -17,7 +17,7 @@ from celery import Celery, Task, _state
 from celery.app import base
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
-from celery.canvas import Signature, _chain, _chord, chunks, group, xmap, xstarmap
+from celery.canvas import Signature, _chain, _chord, chain, chunks, group, xmap, xstarmap
 from celery.local import PromiseProxy, Proxy
 from celery.result import AsyncResult, ResultBase
 from celery.utils.functional import _regen
@@ -176,11 +176,24 @@ def wrap_canvas(wrap: Callable[[Any], Any], wrap_chain: Callable[[Any], Any]) ->
     _chord.apply_async = wrap(_chord.apply_async)
 
 
-def wrap_canvas_options(wrap: Callable[[Any], Any], wrap_set: Callable[[Any], Any]) -> None:
+def wrap_canvas_options(wrap: Callable[[Any], Any]) -> None:
     """Wrap the methods that give options to a canvas."""
     for kind in (_chain, group, _chord, chunks, xmap, xstarmap):
         kind.__init__ = wrap(kind.__init__)
-        kind.set = wrap(wrap_set(kind.set))
+        kind.set = wrap(kind.set)
+
+
+def wrap_canvas_parts(
+    wrap: Callable[[Any], Any], wrap_chord: Callable[[Any], Any], wrap_chunks: Callable[[Any], Any]
+) -> None:
+    """Wrap the methods that make a canvas a part of another, where Celery drops its options."""
+    for kind in (Signature, _chain, group, _chord):
+        kind.__or__ = wrap(kind.__or__)
+    chain.__new__ = staticmethod(wrap(chain.__new__))
+    _chain.__init__ = wrap(_chain.__init__)
+    group.__init__ = wrap(group.__init__)
+    _chord.__init__ = wrap_chord(_chord.__init__)
+    chunks.group = wrap_chunks(chunks.group)
 
 
 @cache

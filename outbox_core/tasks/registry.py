@@ -37,6 +37,10 @@ class TaskHandler(EngineTask, Protocol):
         """Whether the task's options order or merge its calls."""
 
     @property
+    def has_tags(self) -> bool:
+        """Whether the task declares tags for all of its calls."""
+
+    @property
     def parameters(self) -> Sequence[str]:
         """The names of the parameters that take positional arguments."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
+from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -17,6 +18,7 @@ from celery.app.task import Context
 
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in
+from outbox_core.common.tags import TAGS, require_tags
 from outbox_core.common.user_code import is_async, positional_parameters, signature_of
 from outbox_core.engine.limits.quotas import Limit, LimitUse, is_no_rate
 from outbox_core.engine.model.batches import Batch
@@ -131,6 +133,8 @@ class DurableTask(Task):
     outbox_unique = UniqueOptions()
     outbox_async = False
     outbox_keep: timedelta | None = None
+    outbox_tags: Mapping[str, str] = {}
+    """The tags that every call has, from the attribute `tags`."""
     outbox_declared: Subscription | None = None
     outbox_selected = False
     """Whether a pattern has made the task durable."""
@@ -179,6 +183,7 @@ class DurableTask(Task):
             if not str(cls.name).startswith("outbox."):  # An annotation may match every task.
                 cls.outbox_unique = UniqueOptions(*(getattr(cls, name) for name in UNIQUE_OPTIONS))
                 cls.outbox_keep = _keep_for(cls)
+                cls.outbox_tags = _declared_tags(cls)
         except InvalidInputError as error:
             raise ConfigurationError(f"task {cls.name}: {error}") from None
         if not cls.outbox_ordinary and not cls.outbox_remote:
@@ -364,6 +369,18 @@ def _keep_for(task: Any) -> timedelta | None:
         if not is_decorator_option(task, "keep_for"):  # A class's attribute may be the application's own.
             return None
         raise InvalidInputError(f"keep_for: {error}") from None
+
+
+def _declared_tags(cls: type) -> dict[str, str]:
+    """Return a copy of the attribute `tags` if it is a valid mapping of tags. Any other value is the application's own.
+
+    A property or a lazy object is not evaluated.
+    """
+    value = inspect.getattr_static(cls, TAGS, None)
+    try:
+        return require_tags(value) if issubclass(type(value), Mapping) else {}
+    except InvalidInputError:
+        return {}
 
 
 def _default_rates(app: Any) -> list[object]:

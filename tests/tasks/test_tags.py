@@ -101,18 +101,6 @@ def test_invalid_tags_fires_and_they_are_not_indexed_or_are_refused_under_0_7(ap
     assert [one.get(TAGS) for one in documents(app)] == [None]
 
 
-@pytest.mark.usefixtures("kit")
-def test_tags_that_are_set_on_a_canvas_warn_or_are_refused_under_0_7(app):
-    task = define(app, "work")
-    with pytest.warns(OutboxWarning, match="pass them to the canvas's apply_async"):
-        (task.si() | task.si()).set(tags=USER)
-    install(app, strict="0.7")
-    for canvas in (task.si() | task.si(), group(task.si()), chord([task.si()], task.si()), task.chunks([()], 1)):
-        with pytest.raises(InvalidInputError, match="invalid-tags:work"):
-            canvas.set(tags=USER)
-        canvas.set(tags=["the application's own"])
-
-
 def test_invalid_tags_passes_a_list_or_a_stamp_as_the_applications_own(app, kit):
     install(app, strict="0.7")
     seen = []
@@ -438,7 +426,7 @@ def test_tags_not_inherited_fires_for_a_durable_task_after_an_ordinary_one(app, 
     (ordinary.s() | later.s().set(tags=USER)).apply_async(tags=USER)
     assert not recwarn
     with pytest.warns(OutboxWarning, match="tags-not-inherited:later"):
-        (ordinary.s() | later.s()).apply_async(tags=USER)
+        ordinary.apply_async(tags=USER, link=later.s())
     kit.run_to_the_end()
 
 

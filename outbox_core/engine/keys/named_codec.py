@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_count
 from outbox_core.common.process import PerProcess
-from outbox_core.common.tags import TAGS, tag_fields, without_inherited_tags
+from outbox_core.common.tags import TAGS, tag_fields, with_declared_tags, without_inherited_tags
 from outbox_core.engine.keys.named import named_field
 from outbox_core.engine.keys.staged import key_of_calls
 from outbox_core.engine.keys.unique_codec import key_fields
@@ -82,8 +82,11 @@ def keys_update(stored: StoredEffect, keys: CallKeys) -> list[dict[str, Any]]:
         call = NewTask(tenant_id="", task_id="", bot_id="", message="", due=due, unique=staged)
         values |= key_fields(call, called_at)
         values["not_before"] = called_at + call.delay(called_at)
-    if keys.unique and TAGS in stored.document:  # Its sender did not know that it is unique.
-        trace = without_inherited_tags(stored.document.get("trace") or {})
+    if keys.tags or (keys.unique and TAGS in stored.document):
+        trace = stored.document.get("trace") or {}
+        if keys.unique:  # Its sender did not know that it is unique.
+            trace = without_inherited_tags(trace)
+        trace = with_declared_tags(trace, keys.tags or {})
         fields[TAGS] = "$$REMOVE"
         values |= {"trace": trace, **tag_fields(trace)}
     if key:

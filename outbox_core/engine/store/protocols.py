@@ -73,10 +73,11 @@ class Marked(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CallKeys:
-    """The ordering key and the unique key that a worker has computed for a call by name."""
+    """The ordering key, the unique key and the task's tags, which a worker gives to a call by name."""
 
     ordering: OrderingKey | None = None
     unique: Unique | None = None
+    tags: Mapping[str, str] | None = None
 
 
 class EffectWriter(Protocol):

@@ -22,17 +22,24 @@ from outbox_core.engine.run.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadline, refuse_canvas_deadlines, refusing_deadline
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
-from outbox_core.tasks.canvas.signatures import first_durable, task_of
+from outbox_core.tasks.canvas.signatures import first_durable, shallow_copy, task_of
+from outbox_core.tasks.canvas.tags import (
+    has_tagged_part,
+    keeping_tags_of_chunks,
+    keeping_tags_of_header,
+    keeping_tags_of_parts,
+    with_tagged_parts,
+)
 from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fit
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
-from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas, wrap_canvas_options
+from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas, wrap_canvas_options, wrap_canvas_parts
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.postponed import limited_waits
 from outbox_core.tasks.sending.producer import bounded_producer, with_producer
 from outbox_core.tasks.sending.routing import expected_route
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
-from outbox_core.tasks.sending.tags import keeping_own_tags, refusing_set_tags
+from outbox_core.tasks.sending.tags import given_tags, keeping_own_tags
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.steps.outside import should_send
@@ -143,7 +150,8 @@ def collected(app: Any, queue: str, session: object = None, *, follows: bool = F
 def extend_canvas() -> None:
     """Make Celery's chains, groups and chords collect their calls if they contain a durable task."""
     wrap_canvas(_collecting, _on_a_copy)
-    wrap_canvas_options(refusing_deadline, refusing_set_tags)
+    wrap_canvas_options(refusing_deadline)
+    wrap_canvas_parts(keeping_tags_of_parts, keeping_tags_of_header, keeping_tags_of_chunks)
 
 
 def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -163,6 +171,8 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
         if durable is None:
             return original(signature, *args, **options)
         refuse_canvas_deadlines(app, signature)
+        if has_tagged_part(signature):
+            signature = signature.clone()  # The constructor gives that part's tags to its tasks.
         session = options.pop("session", None)  # Celery would copy it with the other options.
         send = partial(original, signature, *args, **options)
         if app.conf.task_always_eager:
@@ -190,19 +200,19 @@ def _queue_of(app: Any, signature: Any) -> str:
 
 
 def _on_a_copy(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Run a copy of each chain that ends in a durable task.
+    """Run a copy of each chain that has tags or ends in a durable task.
 
     Celery 5.7 writes the last step's id back to the chain, so a second call would repeat it and lose that step.
+    Celery gives the tags only to the first step, and an ordinary task cannot pass them on.
     """
 
     @wraps(original)
     def run(chain: Any, /, *args: Any, **options: Any) -> Any:
+        if (tags := given_tags(options)) and first_durable(chain.app, chain) is not None:
+            return original(with_tagged_parts(unproxied(chain.app), chain, tags), *args, **options)
         steps = chain["kwargs"]["tasks"]
         if not steps or first_durable(chain.app, steps[-1]) is None:
             return original(chain, *args, **options)
-        copy = dict.__new__(type(chain))
-        dict.update(copy, chain, options=dict(chain.options))
-        vars(copy).update(vars(chain))
-        return original(copy, *args, **options)
+        return original(shallow_copy(chain), *args, **options)
 
     return run

@@ -30,9 +30,11 @@ WITHIN_KEYS = "outbox_within_keys"
 """The option of an undo that lists the ordering keys which are held for it, so that it does not wait for them."""
 
 FOLLOW_ON_OPTIONS = ("link", "link_error", "chain")
-MAPS = ("celery.map", "celery.starmap", "celery.chunks")
+CHUNKS = "celery.chunks"
+MAPS = ("celery.map", "celery.starmap", CHUNKS)
 
-_CONTAINERS = {"chain": ("tasks",), "group": ("tasks",), "chord": ("header", "body")}
+CONTAINERS = {"chain": ("tasks",), "group": ("tasks",), "chord": ("header", "body")}
+"""The keywords that hold the parts of each kind of canvas."""
 
 
 class ChordMark(NamedTuple):
@@ -58,7 +60,7 @@ def walk(signatures: Any) -> Iterator[Any]:
         signatures = next(iter(signatures), None)
     for signature in _as_list(signatures):
         yield signature
-        for name in _CONTAINERS.get(signature.get("subtask_type"), ()):
+        for name in CONTAINERS.get(signature.get("subtask_type"), ()):
             yield from walk(signature["kwargs"].get(name))
         yield from walk(signature.get("options", {}).get("chain"))
 
@@ -67,6 +69,15 @@ def _as_list(signatures: Any) -> Any:
     if isinstance(signatures, dict):
         return [signatures]
     return signatures if isinstance(signatures, list | tuple) else ()
+
+
+def shallow_copy(signature: Any) -> Any:
+    """Return a signature of the same class with its own `kwargs` and `options`. Unlike `clone`, it shares its parts."""
+    copy = dict.__new__(type(signature))
+    dict.update(copy, signature, kwargs=dict(signature["kwargs"]), options=dict(signature["options"]))
+    if hasattr(signature, "__dict__"):
+        vars(copy).update(vars(signature))
+    return copy
 
 
 def task_of(app: Any, signature: Mapping[str, Any]) -> Any:
@@ -101,7 +112,7 @@ def first_durable(app: Any, signatures: Any) -> Any:
 def serializer_of(app: Any, body: Mapping[str, Any]) -> str:
     """Return the serializer of the first task in a chord's body, which is the one that receives the results."""
     for signature in walk(body):
-        if signature.get("subtask_type") not in _CONTAINERS:
+        if signature.get("subtask_type") not in CONTAINERS:
             task = task_of(app, signature)
             return str(signature["options"].get("serializer") or getattr(task, "serializer", app.conf.task_serializer))
     return str(app.conf.task_serializer)
@@ -112,7 +123,7 @@ def chord_members(signatures: Any) -> Iterator[tuple[ChordMark, ChordMember, Any
     for signature in walk(signatures):
         options = signature["options"]
         mark = chord_mark(options.get("chord"))
-        if mark and options.get("task_id") and signature.get("subtask_type") not in _CONTAINERS:
+        if mark and options.get("task_id") and signature.get("subtask_type") not in CONTAINERS:
             yield mark, ChordMember(mark.chord_id, options["task_id"]), options["chord"]
 
 
@@ -128,7 +139,7 @@ def inherit_headers(signatures: Any, headers: Mapping[str, Any]) -> None:
     """Give the tasks in these signatures, and their error links, the headers that they do not set themselves."""
     for signature in walk(signatures) if headers else ():
         options = signature["options"]
-        if signature.get("subtask_type") not in _CONTAINERS:
+        if signature.get("subtask_type") not in CONTAINERS:
             options["headers"] = {**headers, **(options.get("headers") or {})}
         inherit_headers(options.get("link_error"), headers)
 
@@ -140,7 +151,7 @@ def inherit_scheduled_for(app: Any, signatures: Any, scheduled_for: object) -> N
     stored = {"__type__": "datetime", "__value__": scheduled_for.isoformat()}
     for signature in _as_list(signatures):
         options = signature["options"]
-        parts = [signature["kwargs"].get(name) for name in _CONTAINERS.get(signature.get("subtask_type"), ())]
+        parts = [signature["kwargs"].get(name) for name in CONTAINERS.get(signature.get("subtask_type"), ())]
         for part in parts:  # `walk` would read only the first item of a generator.
             inherit_scheduled_for(app, part, scheduled_for)
         if not parts and options.get("durable", is_durable(task_of(app, signature))):
@@ -158,7 +169,7 @@ def with_tenant(app: Any, options: Mapping[str, Any], tenant_id: str) -> dict[st
 
 def _signature_with_tenant(app: Any, signature: Mapping[str, Any], tenant_id: str) -> dict[str, Any]:
     kwargs = dict(signature["kwargs"])
-    for name in _CONTAINERS.get(signature.get("subtask_type", ""), ()):
+    for name in CONTAINERS.get(signature.get("subtask_type", ""), ()):
         if isinstance(kwargs.get(name), dict):
             kwargs[name] = _signature_with_tenant(app, kwargs[name], tenant_id)
         elif kwargs.get(name):

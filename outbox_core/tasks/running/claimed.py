@@ -85,18 +85,18 @@ def _check_place(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted |
     effect = job.effect
     has_permit = is_separate(effect.queue) and not is_left_queue(effect.queue)
     has_attempts = effect.attempts < runtime.limits.max_effect_attempts
-    needs_keys = _needs_keys(handler, job) and has_attempts
+    is_incomplete = _is_incomplete(handler, job) and has_attempts
     needs_charges = handler.flow.lacks_charges(effect.charges) and not drop_reason(effect, job.now())
     if needs_charges and not has_attempts:  # It fails without running, and no limit would admit it.
         return None
-    if needs_charges and not needs_keys and not is_left_queue(effect.queue):
+    if needs_charges and not is_incomplete and not is_left_queue(effect.queue):
         # Each call needs a process for this, so a backlog of them must not be ahead of other tasks' calls.
         return Rerouted(Placement(left_queue(runtime.named_queue(effect.queue), effect.name), effect.rank))
-    if needs_keys or needs_charges:
+    if is_incomplete or needs_charges:
         if has_permit:  # Giving keys must use no permit, and is not done in a batch.
             return Rerouted(Placement(unlimited_queue(effect.queue), effect.rank))
-        job.gives_keys = needs_keys
-        job.gives_charges = not needs_keys
+        job.gives_keys = is_incomplete
+        job.gives_charges = not is_incomplete
         return None
     if runtime.quotas(effect.name) and not has_permit and not drop_reason(effect, job.now()):
         # The sender did not know the limit, or another worker has left the call. An expired call needs no permit.
@@ -110,13 +110,18 @@ def to_limits(runtime: Runtime, flow: Flow, effect: Effect, charges: Charges = (
     return Rerouted(Placement(queue, effect.rank, charges=charges))
 
 
-def _needs_keys(handler: TaskHandler, job: Job) -> bool:
-    """Return whether a call by name must get its task's keys before it runs."""
+def _is_incomplete(handler: TaskHandler, job: Job) -> bool:
+    """Return whether this is a call by name that must get its task's keys or tags before it runs."""
     effect = job.effect
     if effect.call is None or not effect.call.lacks_keys:
         return False
+    return (needs_keys(handler, effect) or handler.has_tags) and not drop_reason(effect, job.now())
+
+
+def needs_keys(handler: TaskHandler, effect: Effect) -> bool:
+    """Return whether a task's options change the keys of a call by name."""
     must_not_block = bool(effect.ordering_key) and handler.flow.on_dead_letter != "block"
-    return (handler.has_keys or must_not_block) and not drop_reason(effect, job.now())
+    return handler.has_keys or must_not_block
 
 
 def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:

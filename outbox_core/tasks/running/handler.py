@@ -38,9 +38,9 @@ from outbox_core.tasks.internals import default_options
 from outbox_core.tasks.running.attempt import REVOKED, Attempt
 from outbox_core.tasks.running.batch import QUIET_TRACER, Tracers, run_batch
 from outbox_core.tasks.running.charging import charge_newer_arguments, completed_charges
-from outbox_core.tasks.running.claimed import to_limits
+from outbox_core.tasks.running.claimed import needs_keys, to_limits
 from outbox_core.tasks.running.logs import adjust_tracer_record
-from outbox_core.tasks.running.named import KeyGiver, report_unmarked
+from outbox_core.tasks.running.named import KeyGiver, give_tags, report_unmarked
 from outbox_core.tasks.sending.calls import build_call, rank_of
 from outbox_core.tasks.sending.publishing import Publication, argument_reprs, protocol_headers
 from outbox_core.tasks.sending.routing import default_queue_of, usual_route
@@ -178,14 +178,20 @@ class Handler:
         return self.flow.ordering_key is not None or self.is_unique
 
     @property
+    def has_tags(self) -> bool:
+        """Whether the task declares tags for all of its calls."""
+        return bool(self.task.outbox_tags)
+
+    @property
     def parameters(self) -> Sequence[str]:
         """The names of the parameters that take positional arguments."""
         return self.task.outbox_parameters
 
     def give_keys(self, run: ClaimedTask) -> Outcome:
-        """Give a call by name its keys, instead of running it. Raises TransientError."""
-        refusal = KeyGiver(run, self.task.app.outbox.store.workers).give()
-        if refusal is not None:
+        """Give a call by name its keys and tags, instead of running it. Raises TransientError."""
+        if not needs_keys(self, run.effect):
+            give_tags(self.task, run)
+        elif refusal := KeyGiver(run, self.task.app.outbox.store.workers).give():
             return Attempt(self.task, run, self._worker).fail(self._with_reprs(self.request(run)), refusal)
         run.job.result.committed = True
         return Rerouted(Placement(run.effect.queue, run.effect.rank))

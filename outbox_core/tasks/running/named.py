@@ -1,4 +1,4 @@
-"""Give calls by name the keys of their tasks; see `engine/keys/named.py`."""
+"""Give calls by name the keys and tags of their tasks; see `engine/keys/named.py`."""
 
 from __future__ import annotations
 
@@ -73,7 +73,8 @@ class KeyGiver:
         is_suspect = run.effect.attempts >= SUSPECT_ATTEMPTS  # Another call's key function may end the process.
         try:
             if is_own or not (is_suspect or self._is_left_to_others(call)):
-                return _keys_of(cast("Handler", run.runtime.tasks.get(call.name)).task, call)
+                task = cast("Handler", run.runtime.tasks.get(call.name)).task
+                return replace(_keys_of(task, call), tags=task.outbox_tags)
         except StrictModeError as error:
             if is_own:
                 self._refusal = error
@@ -85,6 +86,14 @@ class KeyGiver:
         queue = broker_queue(call.queue) or call.default_queue
         having = [one for one in self._workers if one.alive and one.consumes(queue) and call.name in one.tasks]
         return bool(having) and not any(call.name in worker.keyed for worker in having)
+
+
+def give_tags(task: DurableTask, run: ClaimedTask) -> None:
+    """Give a claimed call the tags of its task, and end its claim. Unlike keys, they need not be given in order."""
+    effects = run.store.effects
+    own_ids = [run.effect.effect_id]
+    effects.give_keys([(call, CallKeys(tags=task.outbox_tags)) for call in effects.stored(own_ids).values()], ())
+    effects.release(run.claim, own_ids)  # A call that was revoked meanwhile is still claimed.
 
 
 def _reports(workers: WorkerStore) -> Sequence[Worker]:

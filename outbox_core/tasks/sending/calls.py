@@ -141,7 +141,7 @@ def _build(
     deadline = deadline_of(options)
     if deadline and unique:
         raise InvalidInputError("deadline: a unique or debounced call is merged with others, so it cannot have one")
-    tags = trace_of_tags(task, options, is_unique=unique is not None)
+    tags = trace_of_tags(task, kwargs, options, is_unique=unique is not None)
 
     results = _chord_results(args)
     if results:

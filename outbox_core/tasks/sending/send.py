@@ -25,7 +25,8 @@ from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replie
 from outbox_core.tasks.builtins import register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.collecting import extend_canvas, relayed
-from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, chord_members, require_mappable, with_tenant
+from outbox_core.tasks.canvas.signatures import CHUNKS, FOLLOW_ON_OPTIONS, chord_members, require_mappable, with_tenant
+from outbox_core.tasks.canvas.tags import with_tagged_parts
 from outbox_core.tasks.current import Canvas, Message, current_attempt
 from outbox_core.tasks.ids import new_task_id, ordered_id
 from outbox_core.tasks.internals import (
@@ -51,7 +52,7 @@ from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
-from outbox_core.tasks.sending.tags import with_sent_tags
+from outbox_core.tasks.sending.tags import given_tags, inherited_tags, with_sent_tags
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.steps.outside import should_send
@@ -129,6 +130,8 @@ def send_task(
         if options.get("ordering_key") is not None:
             raise InvalidInputError(f"task {name} cannot have an ordering key, because it is not durable")
         refuse_unique(name, options)
+        if name == CHUNKS and (tags := {**inherited_tags(), **given_tags(options)}):  # Its task makes the calls.
+            kwargs = with_tagged_parts(app, {"task": name, "kwargs": kwargs, "options": {}}, tags)["kwargs"]
         options = with_sent_tags(app, name, options)
         _note_ordinary_call(app, options)
         if canvas is None:

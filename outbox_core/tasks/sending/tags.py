@@ -1,33 +1,34 @@
-"""Decide which tags a new call has: those that it is given, and those of the task that makes it."""
+"""Decide which tags a new call has: those that it is given, its task's, and those of the task that makes it."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import OWN_TASKS
 from outbox_core.common.tags import MAX_TAGS, TAGS, read_tags, require_tags, tags_trace, traced_entries
-from outbox_core.engine.model.effect import ACCUMULATE
+from outbox_core.engine.model.effect import ACCUMULATE, MAP, STARMAP
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.plans import follow_ons, options_of, unfold
-from outbox_core.tasks.canvas.signatures import first_durable, task_of, walk
+from outbox_core.tasks.canvas.signatures import first_durable, walk
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.internals import is_unread_generator, unproxied
+from outbox_core.tasks.internals import is_unread_generator
 from outbox_core.tasks.threads import runs_beside_thread
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
 OWN_TAGS = "outbox_own_tags"
 """An internal option with a signature's own tags, because Celery replaces its option `tags` with that of its canvas."""
 
 SENT_TAGS = "outbox_tags"
 """The header with the tags of a broker message, which asks a worker to store it."""
+
+TOO_MANY_TAGS = f"a call has at most {MAX_TAGS} tags, including those of its caller, its canvas and its task"
 
 acting_for_tags: ContextVar[Mapping[str, str] | None] = ContextVar("outbox_tags", default=None)
 """The tags that new calls inherit instead of the running task's, as when one of the outbox's tasks calls an undo."""
@@ -48,29 +49,60 @@ def has_tags(task_name: str) -> bool:
 
 def check_tags(task: Any, options: Mapping[str, Any]) -> None:
     """Fail a check for each dict of tags in a call's options that cannot be indexed."""
+    for problem in tag_problems(options):
+        _fail_check(task, problem)
+
+
+def tag_problems(options: Mapping[str, Any]) -> Iterator[str]:
+    """Describe each dict of tags in these options that cannot be indexed."""
     for tags in _given_dicts(options):
         try:
             require_tags(tags)
         except InvalidInputError as error:
-            _fail_check(task, str(error))
+            yield str(error)
 
 
-def trace_of_tags(task: Any, options: Mapping[str, Any], *, is_unique: bool) -> dict[str, str]:
+def _declared_tags(task: Any) -> Mapping[str, str]:
+    return getattr(task, "outbox_tags", {})
+
+
+def trace_of_tags(
+    task: Any, kwargs: Mapping[str, Any], options: Mapping[str, Any], *, is_unique: bool
+) -> dict[str, str]:
     """Return what a call's tags add to its trace context.
 
-    A unique call inherits none, because other callers may depend on it. If there are too many, the inherited keys are
-    kept, so that the call is still cancelled and erased with its caller.
+    A unique call inherits none, because other callers may depend on it.
     """
-    given = given_tags(options)
-    tags = given if is_unique else {**inherited_tags(), **given}
     if not has_tags(task.name):
         return {}
-    if not (tags or is_unique) and any(run.run(inherited_tags) for run in runs_beside_thread()):
+    declared = _declared_tags(task)
+    given = given_tags(options)
+    if task.name in {MAP, STARMAP}:
+        declared = _declared_tags(task.app.tasks.get(kwargs["task"]["task"]))
+        given |= given_tags(options_of(kwargs["task"]))
+    inherited = {} if is_unique else inherited_tags()
+    if not (inherited or given or is_unique) and any(run.run(inherited_tags) for run in runs_beside_thread()):
         problem = f"task {task.name} is called from a thread that lacks the tags of the running task"
         checks_of(task.app).report(Check.TAGS_NOT_INHERITED, task.name, problem)
+    tags = {**inherited, **declared, **given}
     if len(tags) > MAX_TAGS:
-        _fail_check(task, f"a call has at most {MAX_TAGS} tags, including those of its caller and its canvas")
-    return tags_trace(tags, given)
+        tags = _in_order_of_keeping(task, tags, given)
+    return tags_trace(tags, {*declared, *given})
+
+
+def _in_order_of_keeping(task: Any, tags: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
+    """Fail the check for too many tags, and put first those to keep.
+
+    The inherited keys come first, so that the call is still cancelled and erased with its caller. The tags that a task
+    declares come last, even if inherited. They never make a call raise, because release 0.7.0 ignored them.
+    """
+    declared = {tag for one in list(task.app.tasks.values()) for tag in _declared_tags(one).items()}
+    of_calls = {key: value for key, value in tags.items() if key in given or (key, value) not in declared}
+    if len(of_calls) > MAX_TAGS:
+        _fail_check(task, TOO_MANY_TAGS)
+    else:
+        report_tags(task.app, task.name, TOO_MANY_TAGS)
+    return {**of_calls, **tags}
 
 
 def given_tags(options: Mapping[str, Any]) -> dict[str, str]:
@@ -125,30 +157,17 @@ def received_tags(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> 
     return {}
 
 
+def report_tags(app: Any, task_name: str, problem: str) -> None:
+    """Warn of tags that are left out, without ever raising."""
+    checks_of(app).report(Check.INVALID_TAGS, task_name, f"task {task_name}: {problem}")
+
+
 def _fail_check(task: Any, problem: str) -> None:
     """An undo or a chord's body was accepted earlier, and must run."""
     checks = checks_of(task.app)
     attempt = current_attempt.get()
     fail = checks.report if attempt and OWN_TASKS.match(attempt.task.name) else checks.fail
     fail(Check.INVALID_TAGS, task.name, f"task {task.name}: {problem}")
-
-
-def refusing_set_tags(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a canvas's `set`, because Celery drops the options of a canvas that it merges into another."""
-
-    @wraps(original)
-    def set_options(canvas: Any, /, *args: Any, **options: Any) -> Any:
-        app = unproxied(canvas.app) if _given_dicts(options) else None
-        if hasattr(app, "outbox") and (first := first_durable(app, canvas)):
-            problem = (
-                "its canvas has tags from set(), which Celery drops when it merges the canvas into another; "
-                "pass them to the canvas's apply_async, or set them on single tasks"
-            )
-            name = getattr(task_of(app, first), "name", first["task"])
-            checks_of(app).fail(Check.INVALID_TAGS, name, f"task {name}: {problem}")
-        return original(canvas, *args, **options)
-
-    return set_options
 
 
 @contextmanager
