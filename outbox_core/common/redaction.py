@@ -61,6 +61,21 @@ _CUT_TOKEN = re.compile(r"(?:Bearer |whsec_)\S{0,16}\Z", re.IGNORECASE)
 _CUT_CREDENTIALS = re.compile(r"""(?<=://)[^\s/?#"'@]{1,400}+\Z""")
 _LONGEST_CUT_TOKEN = len("Bearer ") + 16
 _LONGEST_FRAME = 400
+_OPEN_VALUE = (
+    r"""b?'(?:[^'\\\n]|\\.?)*+|b?"(?:[^"\\\n]|\\.?)*+|\\"[^"\n]*+|\[[^\[\]\n]*+|\{[^{}\n]*+"""
+    r"""|['"][^'"\n]*+|(?:\([^\s()]*+|[^\s'"])*+"""
+)
+_OPEN_MATCH = re.compile(
+    rf"""(?:(?:{_SENSITIVE})[\w-]{{0,40}}+(?:=|\\?['"]: ?)(?:{_OPEN_VALUE})"""
+    r"""|(?:authorization|cookie|api-key)(?:: |['"], ['"])[^\n'"]*+|(?:Bearer |whsec_)[\w.~+/=-]*+"""
+    r"""|://(?:[^\s/?#"']*+|[^\s"'@]{0,401}+)|  File "[^\n]{0,400}+\n?+[^\n]{0,400}+)\Z""",
+    re.IGNORECASE | re.ASCII,
+)
+"""The start of a match of the patterns above, if the text ends before that match has ended or failed."""
+
+_LONGEST_NAME = 64
+"""No pattern needs more characters before `_OPEN_MATCH` finds it."""
+
 _SHORTEST_ARGUMENT = 6
 _LONGEST_ARGUMENT = 4_096
 _MAX_HIDDEN = 50
@@ -165,6 +180,18 @@ def start_of_cut_credentials(text: str) -> int:
     """Return where the end of a text may be a URL's user and password before their `@`, or else the text's length."""
     found = _CUT_CREDENTIALS.search(text, max(0, text.rfind("://")))
     return found.start() if found else len(text)
+
+
+def start_of_needed_context(text: str, hidden: Sequence[str]) -> int:
+    """Return the position before which nothing in a text can affect how more text after it is redacted."""
+    secrets = (*hidden, *_known.texts)
+    if any(not _is_plain(secret) and "\\" in text[-len(secret) :] for secret in secrets):
+        return 0  # The text may end inside an escaped form of the secret.
+    start = min(start_of_cut_secret(text, hidden), max(0, len(text) - _LONGEST_NAME))
+    for secret in secrets:  # A quote or a space in a secret does not end the value around it.
+        text = text.replace(secret, "x" * len(secret))
+    found = _OPEN_MATCH.search(text)
+    return min(start, found.start()) if found else start
 
 
 def _without_registered(text: str) -> str:

@@ -8,6 +8,7 @@ import pytest
 
 from outbox_core import OutputItem
 from outbox_core.cli import task_stream
+from outbox_core.operations.tasks import split_secrets
 from outbox_core.operations.tasks.output_masking import OutputMask
 from outbox_core.operations.tasks.split_secrets import MaskedText
 
@@ -82,3 +83,30 @@ def test_a_follower_does_not_wait_long_for_the_rest(mask, capsys, monkeypatch, r
 
     asyncio.run(task_stream._follow(items(), task_stream._Printer(mask, 0, as_json=False)))
     assert capsys.readouterr().out == f"    2 {expected}\n"
+
+
+@pytest.mark.parametrize("word", ["key", "token", "https://a.b/c", "password=x", '"secret": "x"', "hunter2"])
+def test_the_work_for_a_string_does_not_grow_with_the_text_before_it(monkeypatch, word):
+    searched = []
+    monkeypatch.setattr(split_secrets, "may_have_secret", lambda text, _: searched.append(len(text)) or True)
+    masked(*[f" {word}", " the", " quick", " fox"] * 200)
+    assert max(searched) < 200
+
+
+@pytest.mark.parametrize(
+    ("start", "middle", "end"),
+    [
+        ('password="', "ab cd", '" '),
+        ("'token': '", "ab cd", "' "),
+        ("api_key=", "abcd", " "),
+        ("Authorization: ", "ab cd", "\n"),
+        ("Bearer ", "abcd", " "),
+        ("whsec_", "abcd", " "),
+        ("redis://user:", "abcd", "@host "),
+    ],
+)
+def test_a_long_secret_after_a_long_text_is_masked_to_its_end(start, middle, end):
+    strings = [*["some words "] * 30, start, *[middle] * 45, end, "and more"]
+    shown = "".join(masked(*strings))
+    assert (shown.count("some words "), "ab" in shown, "cd" in shown) == (30, False, False)
+    assert shown.endswith(f"{end}and more")

@@ -11,6 +11,7 @@ from outbox_core.common.redaction import (
     redact_value,
     start_of_cut_credentials,
     start_of_cut_secret,
+    start_of_needed_context,
     without_values,
 )
 
@@ -18,7 +19,10 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _CONTEXT_CHARS = 5_000
-"""How much of the earlier text is kept, to recognize the rest of a secret. No secret argument is longer."""
+"""The most earlier text that is kept, to recognize the rest of a secret. No secret argument is longer."""
+
+_SHORTEST_CUT = 32
+"""Dropping less of the earlier text would cost more than it saves."""
 
 _LONGEST_HARMLESS_END = 3
 """So many letters at the end of a word often begin some secret by chance."""
@@ -34,6 +38,7 @@ class MaskedText:
         self.ready: deque[str] = deque()
         self._secrets = secrets
         self._earlier = ""
+        """The end of the strings that are ready, as far as it can affect later ones. It is masked again with each."""
         self._waiting: list[str] = []
         self._withheld = 0
         """The length of the end of `_earlier` that was masked as a precaution. It is repeated if it proves harmless."""
@@ -70,7 +75,14 @@ class MaskedText:
             self.ready.append(masked[start:end])
             self._withheld = 0
             start = end
-        self._earlier = text[-_CONTEXT_CHARS:]
+        self._earlier = self._needed_end(text[-_CONTEXT_CHARS:])
+
+    def _needed_end(self, text: str) -> str:
+        """Return a text without the start that cannot affect later strings, unless that would divide a secret."""
+        start = start_of_needed_context(text, self._secrets)
+        if start < _SHORTEST_CUT or self._masked(text[:start]) + self._masked(text[start:]) != self._masked(text):
+            return text
+        return text[start:]
 
     def _shared_length(self, beginning: str, masked: str) -> int:
         """Return how much of the masked text stands for a beginning of the text."""
