@@ -1,6 +1,7 @@
 """Fail a `step.transaction` whose body has not awaited a write. Python would only warn, and the rest would commit.
 
 Such a write is a coroutine that the body has dropped, or one that is still kept somewhere and refers to the session.
+`lazy_writes.py` finds the awaitables that are not coroutines.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import sys
 import warnings
 from contextlib import contextmanager
 from contextvars import Context
-from functools import cache
+from functools import cache, partial
 from itertools import chain, compress, repeat, tee
 from operator import is_
 from types import CoroutineType, FunctionType, ModuleType
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_step
+from outbox_core.tasks.steps.lazy_writes import noting_unused, writes_among
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -59,6 +61,10 @@ class _Body:
             self.unawaited.append(coroutine.__qualname__)
         return is_own
 
+    def note_unused(self, awaitables: dict[int, object]) -> None:
+        """Note the lazy writes among the awaitables that the body has not used."""
+        self.unawaited += writes_among(awaitables, partial(refers_to, handles=self._handles))
+
     def note_kept(self) -> None:
         """Note the coroutines that have a handle and have not started. Searches only as much memory as it must."""
         if self._count_references() <= self._references:
@@ -72,9 +78,9 @@ class _Body:
         return sum(map(sys.getrefcount, self._handles))
 
 
-def refers_to(coroutine: object, handles: Sequence[object]) -> bool:
-    """Return whether a handle is among a coroutine's variables, or among their items or attributes."""
-    values = [coroutine]
+def refers_to(awaitable: object, handles: Sequence[object]) -> bool:
+    """Return whether a handle is among an awaitable's variables, or among their items or attributes."""
+    values = [awaitable]
     for _ in range(_SEARCH_DEPTH):
         referents = {id(value): value for value in gc.get_referents(*values)}
         if any(id(handle) in referents for handle in handles):
@@ -97,7 +103,9 @@ def requiring_awaits(step: StoredStep, handles: Sequence[object], remedy: str) -
     key = id(current_step.get())
     body = _bodies[key] = _Body(handles)
     try:
-        yield body.note_returned
+        with noting_unused() as awaitables:
+            yield body.note_returned
+            body.note_unused(awaitables)
         body.note_kept()
     finally:
         del _bodies[key]
