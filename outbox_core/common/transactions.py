@@ -68,8 +68,8 @@ class OwnTransactions(Protocol):
     def begin(self) -> AbstractContextManager[Transaction]:
         """Open a transaction. Leaving the block without `commit` aborts it.
 
-        Exceptions that the store labels as contention become ContentionError; others propagate unchanged. Raises
-        TransientError if no transaction can be opened.
+        Exceptions that the store labels as contention become ContentionError, also from inside a bulk write's error or
+        an ExceptionGroup. Others propagate unchanged. Raises TransientError if no transaction can be opened.
         """
 
 
@@ -88,6 +88,9 @@ class Transactions(OwnTransactions, Protocol):
 
     def relay_session(self) -> RelaySession:
         """Return a new session for a relay. No I/O."""
+
+    def is_conflict(self, error: BaseException) -> bool:
+        """Return whether a body's error means only that its transaction must be repeated. No I/O."""
 
     def begin_async(self, client: object) -> AbstractAsyncContextManager[AsyncTransaction]:
         """Like `begin`, on an application's client.

@@ -115,6 +115,12 @@ def is_spent() -> bool:
     return budget is not None and budget.left_s <= 0
 
 
+def renew_budget() -> None:
+    """Give the current call its whole budget again. Its retries still end after GAP_GRACE."""
+    if (budget := _current()) is not None:
+        budget.left_s = _TOTAL * budget.op_timeout_s
+
+
 def allowed_wait(usual_s: float, *, is_abort: bool = False) -> float:
     """Return how long the next command may take. An abort always gets some time, because it releases locks."""
     budget = _current()

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import re
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from bson.errors import BSONError
 from pymongo.errors import (
     BulkWriteError,
+    ClientBulkWriteException,
     DocumentTooLarge,
     ExecutionTimeout,
     InvalidURI,
@@ -28,6 +29,7 @@ from outbox_core.errors import (
     AccessDeniedError,
     ConfigurationError,
     ContentionError,
+    EventConflictError,
     NoDefaultServerError,
     OutboxError,
     TooLargeForCacheError,
@@ -46,6 +48,7 @@ ATLAS_ERROR = 8000
 """The code with which Atlas's shared tiers refuse a command."""
 REFUSALS = frozenset({UNAUTHORIZED, ATLAS_ERROR})
 DUPLICATE_KEY = 11000
+LOCK_TIMEOUT = 24
 _PERMANENT_REJECTIONS = frozenset(
     {
         121,  # DocumentValidationFailure
@@ -67,6 +70,24 @@ _INVALID_WRITES = frozenset(
 _NO_SUCH_TRANSACTION = 251
 _TOO_LARGE_FOR_CACHE = 388
 _WRITE_CONFLICT = 112
+_TRANSIENT_IN_TRANSACTION = frozenset(
+    {
+        LOCK_TIMEOUT,
+        _WRITE_CONFLICT,
+        246,  # SnapshotUnavailable
+        _NO_SUCH_TRANSACTION,
+        267,  # PreparedTransactionInProgress
+    }
+)
+"""The codes that the server labels as transient for a command. The errors of single writes have no labels."""
+_AFTER_ABORT = frozenset(
+    {
+        117,  # ConflictingOperationInProgress
+        225,  # TransactionTooOld
+        _NO_SUCH_TRANSACTION,
+    }
+)
+"""The codes with which the concurrent commands of an aborted transaction fail."""
 _TRANSACTION_LABEL = "TransientTransactionError"
 _NO_SESSIONS = "Sessions are not supported"
 """The driver says this of a connection that it opened while the server was starting."""
@@ -93,6 +114,37 @@ def is_contention(error: BaseException) -> bool:
     return isinstance(error, PyMongoError) and error.has_error_label(_TRANSACTION_LABEL)
 
 
+def conflict_in(error: BaseException) -> Exception | None:
+    """Return the error after which a transaction can be repeated, also from inside a bulk write's error or a group.
+
+    Returns None if a group also has an error of the application, because repeating the body would hide it.
+    """
+    errors = list(_single_errors(error))
+    conflicts = [one for one in errors if is_contention(one) or isinstance(one, ContentionError | EventConflictError)]
+    others = [one for one in errors if one not in conflicts]
+    if not conflicts or not all(map(_may_follow_abort, others)):
+        return None
+    return cast("Exception", min(conflicts, key=was_already_aborted))
+
+
+def _single_errors(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            yield from _single_errors(member)
+    elif isinstance(error, ClientBulkWriteException) and isinstance(error.error, BaseException):
+        yield error.error
+    elif isinstance(error, BulkWriteError | ClientBulkWriteException) and not is_contention(error):
+        for write in error.details.get("writeErrors", []):
+            labels = [_TRANSACTION_LABEL] if write.get("code") in _TRANSIENT_IN_TRANSACTION else []
+            yield OperationFailure(write.get("errmsg", ""), write.get("code"), {"errorLabels": labels})
+    else:
+        yield error
+
+
+def _may_follow_abort(error: BaseException) -> bool:
+    return isinstance(error, TransientError) or (isinstance(error, OperationFailure) and error.code in _AFTER_ABORT)
+
+
 def was_already_aborted(error: BaseException | None) -> bool:
     """Return whether an error, or its cause, says only that the server had aborted the transaction earlier."""
     while error is not None and not isinstance(error, OperationFailure):
@@ -102,11 +154,18 @@ def was_already_aborted(error: BaseException | None) -> bool:
 
 def refusals_in(reply: Mapping[str, Any]) -> list[str]:
     """Return the messages of the errors in a server's reply that the same command would cause again."""
+    is_client_bulk_write = reply.get("nErrors") and "cursor" in reply
+    errors = reply["cursor"]["firstBatch"] if is_client_bulk_write else reply.get("writeErrors", [reply])
     return [
         f"{error.get('errmsg', ''):.300}"
-        for error in reply.get("writeErrors", [reply])
+        for error in errors
         if (code := error.get("code")) == DUPLICATE_KEY or code in _INVALID_WRITES or is_permanent_rejection(code)
     ]
+
+
+def is_lock_timeout(error: BaseException | None) -> bool:
+    """Return whether a command has not got a collection's lock, as in a transaction that meets a schema change."""
+    return isinstance(error, OperationFailure) and error.code == LOCK_TIMEOUT
 
 
 def is_too_large_for_cache(error: BaseException) -> bool:

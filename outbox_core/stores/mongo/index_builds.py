@@ -23,6 +23,7 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.system import SystemClock
 from outbox_core.stores.mongo.client import LOCAL, is_stand_in
+from outbox_core.stores.mongo.errors import is_lock_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -40,9 +41,6 @@ A running command would fail with Interrupted, which `with_transaction` does not
 
 QUORUM = "majority"
 """The members that must finish a build. MongoDB's default is all of them, so one that is down would stop it."""
-
-LOCK_TIMEOUT = 24
-"""The code of MongoDB's error LockTimeout."""
 
 _WAITING = "waiting for its lock or for a majority of the members to finish"
 _NO_SUCH_COLLECTION = 26
@@ -126,7 +124,7 @@ def _is_any_transaction_refused(database: Database[dict[str, Any]], collection: 
                 session.start_transaction(read_concern=LOCAL, write_concern=WriteConcern(w=1))
                 database[collection].find_one({"_id": None}, session=session)
     except PyMongoError as error:  # The caller's other commands report an outage.
-        return isinstance(error, OperationFailure) and error.code == LOCK_TIMEOUT
+        return is_lock_timeout(error)
     return False
 
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import pymongo
 from pymongo import MongoClient, UpdateMany, UpdateOne, _csot
-from pymongo.errors import AutoReconnect, ServerSelectionTimeoutError
+from pymongo.errors import AutoReconnect, OperationFailure, ServerSelectionTimeoutError
 
-from outbox_core.common.wait_budget import allowed_wait, counted_wait, has_budget, is_spent
-from outbox_core.stores.mongo.errors import refusals_in
+from outbox_core.common.wait_budget import allowed_wait, counted_wait, has_budget, is_spent, renew_budget
+from outbox_core.stores.mongo.errors import is_lock_timeout, refusals_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -64,8 +64,13 @@ class Client(MongoClient[dict[str, Any]]):
         if is_spent() and not is_abort:  # However short its timeout, a search for a server takes half a second.
             raise ServerSelectionTimeoutError("it has not answered within twice OUTBOX_OP_TIMEOUT")
         seconds = allowed_wait(self.options.timeout or math.inf, is_abort=is_abort)
-        with counted_wait(), pymongo.timeout(seconds):
-            return super()._retry_internal(*args, **kwargs)
+        try:
+            with counted_wait(), pymongo.timeout(seconds):
+                return super()._retry_internal(*args, **kwargs)
+        except OperationFailure as error:
+            if is_lock_timeout(error):  # The server answers, and the call must outlast the schema change.
+                renew_budget()
+            raise
 
     def _retryable_write(
         self, retryable: Any, func: Any, session: Any, operation: str, *args: Any, **kwargs: Any

@@ -16,7 +16,7 @@ from pymongo import WriteConcern
 from pymongo.read_preferences import Primary
 
 from outbox_core.engine.model.states import State
-from outbox_core.errors import TransientError, WriteConflictError
+from outbox_core.errors import ContentionError, TransientError, WriteConflictError
 from outbox_core.stores.mongo.client import LOCAL
 from outbox_core.stores.mongo.errors import has_timed_out, translated
 from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER
@@ -109,8 +109,13 @@ def can_update(effects: Effects, query: Mapping[str, Any], update: object) -> bo
 
 
 def can_upsert(effects: Effects, keys: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether no open transaction has inserted an effect with one of these ids and tenants."""
-    return _can_write(effects, [{"q": key, "u": {"$setOnInsert": key}, "upsert": True} for key in keys])
+    """Return whether no open transaction has inserted an effect with one of these ids and tenants.
+
+    Returns False if the trial is aborted before it can tell, as it is while a schema change waits for the collection.
+    """
+    with suppress(ContentionError):
+        return _can_write(effects, [{"q": key, "u": {"$setOnInsert": key}, "upsert": True} for key in keys])
+    return False
 
 
 def _can_write(effects: Effects, trials: Sequence[Mapping[str, Any]]) -> bool:

@@ -23,7 +23,7 @@ from pymongo.errors import OperationFailure, PyMongoError
 from outbox_core.common.background import in_background
 from outbox_core.common.system import SystemClock
 from outbox_core.stores.mongo import index_builds
-from outbox_core.stores.mongo.errors import REFUSALS
+from outbox_core.stores.mongo.errors import LOCK_TIMEOUT, REFUSALS
 from outbox_core.stores.mongo.schema_lease import SchemaLease
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ LONGEST_PAUSE_S = 8.0
 
 PATIENCE_S = 10.0
 INSIST_S = 15.0
-"""The longest time for which new transactions are refused. `with_transaction` retries for 120 s."""
+"""The longest time for which new transactions are refused. The outbox retries for GAP_GRACE, PyMongo for 120 s."""
 
 REPORT_INTERVAL_S = 10.0
 _CHECK_INTERVAL_S = 0.2
@@ -56,7 +56,7 @@ _CLEARING_WAIT_S = 0.5
 
 _NO_SUCH_INDEX = 27
 _NAMESPACE_EXISTS = 48
-_LOCK_ERRORS = frozenset({index_builds.LOCK_TIMEOUT, 46})  # The second is LockBusy.
+_LOCK_ERRORS = frozenset({LOCK_TIMEOUT, 46})  # The second is LockBusy.
 _BUILD_IN_PROGRESS = 12587
 _UNUSED_INDEX = "outbox_lock_check"
 _LOCK_CHECK_RESULTS = frozenset({_NO_SUCH_INDEX, _BUILD_IN_PROGRESS, *REFUSALS})

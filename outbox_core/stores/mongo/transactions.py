@@ -27,8 +27,10 @@ from outbox_core.stores.mongo.errors import (
     DRIVER_ERRORS,
     RunAgainError,
     as_outbox_error,
+    conflict_in,
     has_timed_out,
     is_contention,
+    is_lock_timeout,
     is_too_large_for_cache,
     translated,
     was_already_aborted,
@@ -180,6 +182,9 @@ class MongoTransactions:
                 if session.in_transaction:
                     session.abort_transaction()
 
+    def is_conflict(self, error: BaseException) -> bool:
+        return conflict_in(error) is not None
+
     @asynccontextmanager
     async def begin_async(self, client: object) -> AsyncIterator[AsyncMongoTransaction]:
         if not isinstance(client, pymongo.AsyncMongoClient):
@@ -216,13 +221,14 @@ class MongoTransactions:
 
 @contextmanager
 def _conflicts_as_contention() -> Iterator[None]:
-    """Convert only the driver's errors after which a transaction can be repeated. Others may be the application's."""
+    """Convert only the errors after which a transaction can be repeated. Others may be the application's."""
     try:
         yield
-    except DRIVER_ERRORS as error:
-        if is_contention(error):
-            raise as_outbox_error(error) from error
-        raise
+    except (*DRIVER_ERRORS, ExceptionGroup) as error:
+        conflict = conflict_in(error)
+        if conflict is None:
+            raise
+        raise as_outbox_error(conflict) if is_contention(conflict) else ContentionError(str(conflict)) from error
 
 
 @contextmanager
@@ -234,8 +240,8 @@ def _reporting_caught_refusal(session: object) -> Iterator[None]:
     with noting_refusals(session) as refusals:
         try:
             yield
-        except (*DRIVER_ERRORS, ContentionError) as error:
-            if refusals and was_already_aborted(error):
+        except (*DRIVER_ERRORS, ContentionError, ExceptionGroup) as error:
+            if refusals and was_already_aborted(conflict_in(error)):
                 raise InvalidInputError(
                     "the body has caught an error that aborted its transaction, so nothing is committed; let the error "
                     f"propagate, or avoid it, for example with an upsert: {refusals[0]}"
@@ -254,7 +260,7 @@ def transacted(
 
     Raises UnclearCommitError if the commit response is lost. Repeating the call then detects the earlier commit.
     """
-    deadline = clock.monotonic() + limits.op_timeout.total_seconds()
+    started_at = clock.monotonic()
     delay = _RETRY_DELAY
     while True:
         try:
@@ -262,8 +268,10 @@ def transacted(
                 result = write(transaction)
                 transaction.commit()
                 return result
-        except ContentionError:
-            if clock.monotonic() >= deadline:
+        except ContentionError as error:
+            # A schema change can refuse transactions for longer than OP_TIMEOUT.
+            patience = limits.gap_grace if is_lock_timeout(error.__cause__) else limits.op_timeout
+            if clock.monotonic() - started_at >= patience.total_seconds():
                 raise
         clock.sleep(delay * entropy.jitter())
         delay = min(2 * delay, _MAX_RETRY_DELAY)

@@ -25,7 +25,6 @@ from outbox_core.engine.run.cancellation import StopCheck
 from outbox_core.engine.run.running import assigned, contended, current_transaction
 from outbox_core.errors import (
     BotOverstayedError,
-    EventConflictError,
     InvariantError,
     RetryLater,
     StrictModeError,
@@ -325,7 +324,8 @@ class BatchRun:
         with batch_transaction(run.store, run.runtime, [member.job for member in members], limit) as transaction:
             self._trace_function()
             mark = self._mark
-            if isinstance(mark, Fails) and isinstance(mark.error, TransientError | EventConflictError):
+            is_conflict = run.store.transactions.is_conflict
+            if isinstance(mark, Fails) and (isinstance(mark.error, TransientError) or is_conflict(mark.error)):
                 raise mark.error
             if not isinstance(mark, Succeeds):
                 raise _RolledBackError

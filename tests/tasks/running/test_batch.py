@@ -244,6 +244,23 @@ def test_a_transaction_commits_the_writes_with_all_outcomes(app, define, mongo_h
         assert (seen, results[0].get()) == ([["done", "done", "failed"]] * 2, 1)
 
 
+def test_a_write_conflict_postpones_a_transactional_batch(app, define, mongo_harness):
+    stock = mongo_harness.database["stock"]
+    stock.insert_one({"sold": 0})
+
+    def body(task, _calls):
+        own = task.transaction.database["stock"]
+        own.find_one(session=task.transaction.session)
+        stock.update_one({}, {"$inc": {"sold": 10}})
+        own.update_one({}, {"$inc": {"sold": 1}}, session=task.transaction.session)
+
+    send(define(body, transactional=True), "abc")
+    app.outbox.run_slice("default", queue="#limit:index")
+    rows = mongo_harness.raw("trigger_effects", bot_id="index")
+    assert [(row["state"], row["attempts"]) for row in rows] == [("pending", 0)] * 3
+    assert stock.find_one()["sold"] == 10
+
+
 def test_a_coroutine_an_eager_call_and_a_direct_call(app, timed):
     async def double(calls):
         await asyncio.sleep(0)
