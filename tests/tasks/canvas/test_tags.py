@@ -65,8 +65,9 @@ def tags_of(app, *names):
 
 
 @pytest.fixture
-def tasks(app, kit):  # noqa: ARG001 - the calls need its store
+def tasks(app, kit, monkeypatch):  # noqa: ARG001 - the calls need its store
     install(app, strict="0.7")
+    monkeypatch.setattr("celery._state._tls.current_app", app)  # As in a worker. The task celery.chunks uses it.
     return [define(app, name) for name in ("a", "b", "other")]
 
 
