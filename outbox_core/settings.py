@@ -338,6 +338,7 @@ class Settings(BaseSettings):
     event_retention: Annotated[timedelta | None, BeforeValidator(_retention)] = None
     audit_retention: Annotated[timedelta | None, BeforeValidator(_audit_retention)] = None
     health_file: str = ""
+    library_check: Annotated[str, _one_of("error", "warn")] = "error"
     limits: InstanceOf[Limits] = Field(default_factory=_limits_from_environment)
     _postgres_is_derived: bool = PrivateAttr(default=False)
     _has_django_login: bool = PrivateAttr(default=False)

@@ -25,10 +25,10 @@ _chosen: ContextVar[Mapping[str, Any]] = ContextVar("outbox_schemas", default=Ma
 
 
 def django_connections() -> Any:
-    """Return Django's connections, or None in a process without them."""
+    """Return Django's connections, or None in a process without them. Before Django 4.1, they cannot be inspected."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
-    is_configured = getattr(settings, "configured", False)
-    return getattr(sys.modules.get("django.db"), "connections", None) if is_configured else None
+    is_usable = getattr(settings, "configured", False) and sys.modules["django"].VERSION >= (4, 1)
+    return getattr(sys.modules.get("django.db"), "connections", None) if is_usable else None
 
 
 def schema_headers() -> dict[str, str]:

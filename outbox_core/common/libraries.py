@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import platform
 import re
 import sys
@@ -11,13 +12,14 @@ from importlib import import_module, metadata
 from types import CodeType
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.common.private_names import LIBRARIES, PYTHON, USES
+from outbox_core.common.private_names import LIBRARIES, PYTHON, USED_THROUGH, USES
 from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.common.private_names import Library, Uses
+    from outbox_core.settings import Settings
 
 
 class LibraryProblem(NamedTuple):
@@ -27,14 +29,19 @@ class LibraryProblem(NamedTuple):
     fix: str
 
 
-def library_problem() -> LibraryProblem | None:
-    """Return the names that the libraries in use lack, if any. It imports parts of Celery that a sender never needs."""
+def library_problem(*packages: str) -> LibraryProblem | None:
+    """Return the names that these packages lack, if any.
+
+    By default, it checks the libraries that the process uses. That imports parts of Celery that a sender never needs.
+    """
     missing: dict[Library, list[str]] = defaultdict(list)
     names_by_module: dict[str, set[str] | None] = {}
     for uses in USES:
         module = uses.owner.partition(":")[0]
-        library = LIBRARIES.get(module.partition(".")[0], PYTHON)
-        if uses.if_loaded and module not in sys.modules:
+        package = module.partition(".")[0]
+        library = LIBRARIES.get(package, PYTHON)
+        is_wanted = package in packages if packages else _is_in_use(module, package)
+        if not is_wanted or (uses.if_loaded and module not in sys.modules):
             continue
         if uses.since and release_numbers(_version(library)) < release_numbers(uses.since):
             continue
@@ -48,10 +55,22 @@ def library_problem() -> LibraryProblem | None:
     return LibraryProblem(text, f"upgrade effect-outbox, or use a version that it is tested with: {', '.join(tested)}")
 
 
-def require_libraries() -> None:
-    """Raise ConfigurationError if a library in use lacks a name that the outbox needs."""
-    if problem := library_problem():
+def require_libraries(*packages: str) -> None:
+    """Raise ConfigurationError if these packages, or else the libraries in use, lack a name that the outbox needs."""
+    if problem := library_problem(*packages):
         raise ConfigurationError("; ".join(problem))
+
+
+def refuse_to_start(problem: LibraryProblem, settings: Settings) -> None:
+    """Raise ConfigurationError, or only log the problem if the operator has chosen to start regardless."""
+    if settings.library_check != "warn":
+        raise ConfigurationError(f"{problem.text}; {problem.fix}; to start regardless, set OUTBOX_LIBRARY_CHECK=warn")
+    logging.getLogger("tasks.worker").warning("%s; %s", *problem)
+
+
+def _is_in_use(module: str, package: str) -> bool:
+    users = USED_THROUGH.get(module, USED_THROUGH.get(package))
+    return users is None or any(user in sys.modules for user in users)
 
 
 def _missing_names(uses: Uses, names_by_module: dict[str, set[str] | None]) -> list[str]:

@@ -10,12 +10,15 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def explaining_missing_names() -> Iterator[None]:
-    """Turn an ImportError or AttributeError in the block into a ConfigurationError, if a library lacks a name."""
+def explaining_missing_names(*packages: str) -> Iterator[None]:
+    """Turn an ImportError or AttributeError in the block into a ConfigurationError, if a library lacks a name.
+
+    The libraries are these packages, or else all that are in use.
+    """
     try:
         yield
     except (ImportError, AttributeError):
         from outbox_core.common.libraries import require_libraries  # noqa: PLC0415 - a sender does not load it
 
-        require_libraries()
+        require_libraries(*packages)
         raise

@@ -1,7 +1,7 @@
 """The private names of other libraries that the outbox uses, and the public ones that it overrides or replaces.
 
-A worker, beat and `outbox doctor` check that they exist. `tests/architecture/test_private_names.py` compares this list
-with the source.
+A worker, beat and `outbox doctor` check those of the features that they use. `tests/architecture/test_private_names.py`
+compares this list with the source.
 """
 
 from __future__ import annotations
@@ -52,6 +52,20 @@ LIBRARIES = {
     "tornado": Library("tornado", "6.6", "6.6"),
 }
 """By top-level package. Any other module belongs to Python."""
+
+USED_THROUGH = {
+    "amqp": ("kombu.transport.pyamqp",),
+    "asyncpg": (),
+    "django": ("outbox_core.django",),
+    "flower": ("outbox_core.flower",),
+    "pymongo.operations": ("outbox_core.stores.memory",),
+    "redis": ("kombu.transport.redis", "celery.backends.redis"),
+    "sqlalchemy": (),
+    "tornado": ("outbox_core.flower",),
+}
+"""The packages and modules that an application may import for itself, with the modules through which the outbox uses
+them. A process needs their names only if it has imported one of those, or when it is given a SQL connection.
+"""
 
 USES = (
     # Celery's apps, tasks and canvases

@@ -9,7 +9,7 @@ from flower.app import rewrite_handler
 from tornado.template import Loader, Template
 from tornado.web import url
 
-from outbox_core.common.libraries import require_libraries
+from outbox_core.common.libraries import library_problem, refuse_to_start
 from outbox_core.flower import (
     actions,
     backfill_page,
@@ -57,7 +57,8 @@ _LINK = """<li class="nav-item"><a
 
 def add_tab(application: Any) -> None:
     """Serve the tab under Flower's URL prefix. Raises ConfigurationError if a library lacks what the outbox needs."""
-    require_libraries()
+    if problem := library_problem():
+        refuse_to_start(problem, application.capp.outbox_installation.settings)
     prefix = application.options.url_prefix
     rules = [url(f"/outbox{path}/?", handler) for path, handler in _ROUTES.items()]
     application.add_handlers(".*", [rewrite_handler(rule, prefix) if prefix else rule for rule in rules])

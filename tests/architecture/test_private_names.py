@@ -177,6 +177,7 @@ def test_the_installed_libraries_have_every_name_including_the_optional_ones():
     for uses in USES:
         import_module(uses.owner.partition(":")[0])
     assert library_problem() is None
+    assert library_problem(*LIBRARIES) is None
 
 
 def test_the_tested_versions_begin_at_the_declared_ones_and_include_the_locked_ones():

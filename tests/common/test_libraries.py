@@ -2,6 +2,7 @@
 
 import sys
 from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery
@@ -9,9 +10,12 @@ from pymongo import MongoClient
 
 from outbox_core import install
 from outbox_core.common import libraries
+from outbox_core.common.django_schemas import django_connections
 from outbox_core.common.libraries import library_problem
 from outbox_core.common.private_names import Uses
 from outbox_core.errors import ConfigurationError
+from outbox_core.stores.postgres import savepoints
+from outbox_core.stores.postgres.callers import caller_of
 
 MODULE = """
 class Base:
@@ -57,6 +61,43 @@ def test_a_name_is_missing_unless_it_exists_or_is_not_needed(missing, uses, expe
 def test_an_optional_library_is_checked_once_it_is_imported(missing):
     import_module("some_library")
     assert missing(Uses("some_library", "_gone", if_loaded=True)) == "some_library._gone"
+
+
+def test_a_library_is_checked_only_once_the_outbox_uses_it(missing, monkeypatch):
+    monkeypatch.setattr(libraries, "USED_THROUGH", {"some_library": ("some_feature",)})
+    assert missing(Uses("some_library", "_gone")) is None
+    monkeypatch.setitem(sys.modules, "some_feature", SimpleNamespace())
+    assert missing(Uses("some_library", "_gone")) == "some_library._gone"
+
+
+@pytest.fixture
+def other_sqlalchemy(monkeypatch):
+    """Return a connection of a SQLAlchemy that lacks a private name."""
+    with import_module("sqlalchemy").create_engine("sqlite://").connect() as connection:
+        monkeypatch.delattr("sqlalchemy.orm.session._sessions")
+        savepoints._sqlalchemy_problem.cache_clear()
+        yield connection
+    connection.engine.dispose()
+    savepoints._sqlalchemy_problem.cache_clear()
+
+
+def test_sqlalchemy_is_required_only_for_its_own_connections(other_sqlalchemy, monkeypatch):
+    assert library_problem() is None
+    assert savepoints._other_sessions(object(), SimpleNamespace(driver=object(), owner=None)) == []
+    lacks = r"sqlalchemy [\d.]+ lacks sqlalchemy\.orm\.session\._sessions.*tested with"
+    with pytest.raises(ConfigurationError, match=lacks):
+        savepoints._other_sessions(other_sqlalchemy, SimpleNamespace(driver=object(), owner=other_sqlalchemy))
+    monkeypatch.setattr(other_sqlalchemy, "dialect", SimpleNamespace(name="postgresql"))
+    with pytest.raises(ConfigurationError, match=lacks):
+        caller_of(other_sqlalchemy)
+
+
+@pytest.mark.parametrize(("version", "expected"), [((3, 2, 25), None), ((4, 1, 0), "connections")])
+def test_the_connections_of_an_old_django_are_left_alone(monkeypatch, version, expected):
+    monkeypatch.setitem(sys.modules, "django", SimpleNamespace(VERSION=version))
+    monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=SimpleNamespace(configured=True)))
+    monkeypatch.setitem(sys.modules, "django.db", SimpleNamespace(connections="connections"))
+    assert django_connections() == expected
 
 
 def test_a_method_that_a_tracing_library_has_replaced_hides_no_name(missing):

@@ -91,6 +91,30 @@ def test_a_missing_private_name_is_reported_with_the_tested_versions(deploy, cod
     assert "outbox ready" not in log
 
 
+UNUSED_LIBRARIES = """
+import amqp.channel, asyncpg.connection, django.db.backends.base.base, sqlalchemy.orm.session, tornado.template
+del amqp.channel.Channel.basic_qos, asyncpg.connection.Connection._addr, sqlalchemy.orm.session._sessions
+del django.db.backends.base.base.BaseDatabaseWrapper.run_and_clear_commit_hooks
+del tornado.template.BaseLoader._create_template, tornado.template.Loader._create_template
+"""
+
+
+def test_a_worker_starts_beside_libraries_that_only_the_application_uses(deploy):
+    shop = deploy()
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write(UNUSED_LIBRARIES)
+    log = shop.worker().log.read_text()
+    assert ("outbox ready" in log, " lacks " in log) == (True, False), log
+
+
+def test_an_operator_can_start_a_worker_although_a_name_is_missing(deploy):
+    shop = deploy()
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write("\nimport celery.result\ndel celery.result.AsyncResult._maybe_set_cache\n")
+    log = shop.worker(OUTBOX_LIBRARY_CHECK="warn").log.read_text()
+    assert ("outbox ready" in log, "lacks celery.result.AsyncResult._maybe_set_cache" in log) == (True, True), log
+
+
 def test_doctor_reports_a_private_name_whose_absence_raises_no_error(deploy):
     status, log = run(
         deploy(), "import celery.result\ndel celery.result.AsyncResult._maybe_set_cache", "outbox", "doctor"

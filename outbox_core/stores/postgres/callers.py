@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.common.library_errors import explaining_missing_names
 from outbox_core.common.user_code import is_loaded_instance
 from outbox_core.errors import InvalidInputError, UnreachableError
 from outbox_core.stores.postgres.database import summary
@@ -134,7 +135,8 @@ class _Asyncpg(Caller):
     @property
     def address(self) -> Address:
         # asyncpg has no public API for this, and the engine's URL can be overridden.
-        peer, params = self.driver._addr, self.driver._params  # noqa: SLF001
+        with explaining_missing_names("asyncpg"):
+            peer, params = self.driver._addr, self.driver._params  # noqa: SLF001
         if isinstance(peer, str):
             host, _, port = peer.rpartition("/.s.PGSQL.")
             return Address(host, int(port), params.database, params.user)
@@ -172,6 +174,7 @@ def _in_greenlet() -> bool:
     return hasattr(import_module("greenlet").getcurrent(), "driver")
 
 
+@explaining_missing_names("django", "sqlalchemy")
 def caller_of(session: Any, what: str = "session") -> Caller:
     """Adapt a synchronous session that is in a transaction. Raises InvalidInputError or UnreachableError."""
     if is_loaded_instance(session, "psycopg", "Connection"):

@@ -4,21 +4,23 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.user_code import is_loaded_instance
 from outbox_core.engine.run.running import assigned
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.stores.postgres.callers import async_caller_of, caller_of, greenlets
 from outbox_core.stores.postgres.internals import sessions_using
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
+    from outbox_core.common.libraries import LibraryProblem
     from outbox_core.stores.postgres.callers import Caller
 
 _BEGIN = "SAVEPOINT outbox_once"
@@ -83,7 +85,18 @@ def _other_sessions(session: Any, caller: Caller) -> list[tuple[Any, Any]]:
     """Return the SQLAlchemy sessions behind a connection, whose objects the connection's savepoint would not undo."""
     if is_loaded_instance(getattr(session, "sync_session", session), "sqlalchemy.orm", "Session"):
         return []
+    if "sqlalchemy.orm.session" in sys.modules and (problem := _sqlalchemy_problem()):
+        if is_loaded_instance(caller.owner, "sqlalchemy.engine", "Connection"):
+            raise ConfigurationError("; ".join(problem))
+        return []  # The application uses SQLAlchemy for other connections.
     return sessions_using(caller.driver)
+
+
+@cache
+def _sqlalchemy_problem() -> LibraryProblem | None:
+    from outbox_core.common.libraries import library_problem  # noqa: PLC0415 - a sender does not load it
+
+    return library_problem("sqlalchemy")
 
 
 @contextmanager

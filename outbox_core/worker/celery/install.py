@@ -338,8 +338,14 @@ class Installation:
         outboxes[self.tasks.hostname] = self.outbox
 
     def _require_libraries(self, program: Any) -> None:
-        if program.app is self.app and (problem := client_conflict(self.app) or self.library_problem()):
-            raise ConfigurationError("; ".join(problem))
+        from outbox_core.common.libraries import refuse_to_start
+
+        if program.app is not self.app:
+            return
+        if conflict := client_conflict(self.app):
+            raise ConfigurationError("; ".join(conflict))
+        if problem := self.library_problem():
+            refuse_to_start(problem, self.settings)
 
     def _on_worker_init(self, worker: Any) -> None:
         from outbox_core.worker.celery.forking import free_locks_after_fork
