@@ -11,7 +11,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from outbox_core.common.background import in_background
+from outbox_core.common.background import in_background, result_within
 from outbox_core.common.process import new_lock
 from outbox_core.common.wait_budget import allowed_broker_wait, counted_wait
 from outbox_core.tasks.waits import NoAnswerError, NotTakenError, Wait
@@ -102,9 +102,10 @@ class Deadline:
             self.twin._note_silence(cause)  # noqa: SLF001 - the same class
 
     def _await_answer(self) -> None:
+        """Probe until the server answers. A probe that outlasts the slowest connection attempt is left behind."""
         while not self._is_closed and time.monotonic() - self._refused_at < _UNUSED_S:
             try:
-                self._probe()
+                result_within(_REPLIES_TO_CONNECT * self.seconds, f"probing {self._server}", self._probe)
             except Exception as error:  # noqa: BLE001 - each client has its own errors
                 self._cause = str(error)
                 time.sleep(_PROBE_S)

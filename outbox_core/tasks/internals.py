@@ -558,7 +558,10 @@ class _WatchedAMQP:
         return transport
 
     def _set_up_watched(self, transport: Any, set_up: Callable[[], None]) -> None:
+        """Py-amqp leaves its timeouts to the kernel, so they apply neither under gevent nor within a frame."""
         set_up()
+        if transport.read_timeout and transport.write_timeout:
+            transport.sock.settimeout(max(transport.read_timeout, transport.write_timeout))
         self.watched_socket = WatchedSocket(transport.sock)
         transport._write = self.watched_socket.sendall
         transport._quick_recv = self.watched_socket.recv

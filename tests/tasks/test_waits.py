@@ -50,6 +50,19 @@ def test_a_call_may_take_longer_than_the_deadline_while_bytes_move(deadline, end
     assert deadline.silences == 0
 
 
+@pytest.mark.long
+def test_a_probe_that_never_returns_is_followed_by_another():
+    has_ended = threading.Event()
+    waits_s = [0, None]
+    deadline = Deadline("the server", 0.05, probe=lambda: has_ended.wait(waits_s.pop()))
+    try:
+        with pytest.raises(NoAnswerError):
+            deadline.call(lambda _wait: has_ended.wait())
+        wait_until(lambda: not deadline.is_silent, 10)
+    finally:
+        has_ended.set()
+
+
 def test_a_call_that_connects_late_does_not_send(deadline):
     has_left = threading.Event()
     may_send = []

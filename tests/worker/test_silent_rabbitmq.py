@@ -1,6 +1,7 @@
 """Workers with Celery's default settings, judged while RabbitMQ neither answers nor closes its connections."""
 
 import os
+import sys
 import time
 from collections import Counter
 from contextlib import ExitStack, closing
@@ -8,6 +9,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from outbox_core.common.ids import task_bot_id
 from tests.deploy.test_redis_faults import Relay
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
@@ -50,6 +52,35 @@ def slow(state, add_queue=False):
         state.consumer.call_soon(state.consumer.add_task_queue, "added")
     return "x" * 10_000_000
 """
+CALLS_TOGETHER = """
+import threading
+together = threading.Barrier(3)
+
+@app.task(name="call_together")
+def call_together(number):
+    if number < together.parties:
+        together.wait()  # Each call opens a connection, so idle ones remain when one has been found silent.
+    app.tasks["early"].delay(number)
+"""
+ASK_WHEN_TOLD = """
+import os, sys, time
+if sys.argv[1] == "gevent":
+    from gevent import monkey
+    monkey.patch_all()
+from outbox_core.worker.celery.broker import bounded_connection
+from tasks import app
+
+channel = bounded_connection(app).default_channel
+print("connected")
+while not os.path.exists("told"):
+    time.sleep(0.05)
+try:
+    channel.basic_qos(0, 0, False)
+except TimeoutError:
+    print("no reply")
+"""
+QOS_BYTES = 19
+"""The size of the request that `basic_qos` sends. Its reply has 12 bytes."""
 
 
 @pytest.fixture(scope="module")
@@ -221,3 +252,28 @@ def test_a_pause_of_two_seconds_disturbs_nothing(prepare):
     assert ordinary_runs(shop) == Counter(range(40))
     assert SILENT not in worker.log.read_text()
     assert LOST not in worker.log.read_text()
+
+
+def test_a_gevent_worker_publishes_again_although_its_old_connections_stay_silent(prepare):
+    shop, relay = prepare(broker_heartbeat=HEARTBEAT_S)
+    append(shop, CALLS_TOGETHER)
+    shop.worker("-P", "gevent", "-c4", "--without-gossip")
+    for number in range(3):
+        shop.app.send_task("call_together", [number], durable=True)
+    wait_until(lambda: len(ordinary_runs(shop)) == 3, 30, "the first calls")
+    relay.silence()
+    shop.app.send_task("call_together", [3], durable=True)
+    published = {"bot_id": task_bot_id("outbox.publish"), "state": "done"}
+    wait_until(lambda: shop.database["trigger_effects"].find_one(published), 60, "the stored call is published")
+
+
+@pytest.mark.parametrize(
+    ("library", "after_bytes"), [("gevent", 0), ("threads", QOS_BYTES + 9)], ids=["gevent", "within a frame"]
+)
+def test_a_bounded_connection_stops_waiting_for_a_reply(prepare, library, after_bytes):
+    shop, relay = prepare()
+    (shop.folder / "ask.py").write_text(ASK_WHEN_TOLD)
+    asking = shop.start([sys.executable, "-u", "ask.py", library], ready="connected")
+    with relay.paused(after_bytes):
+        (shop.folder / "told").touch()
+        wait_until(lambda: "no reply" in asking.log.read_text(), 30, "the timeout")

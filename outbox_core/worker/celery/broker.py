@@ -8,13 +8,15 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from outbox_core.errors import ConfigurationError
+from outbox_core.tasks.internals import watch_connection
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _TIMEOUTS = {"socket_timeout": 5, "socket_connect_timeout": 5}  # Otherwise a publish to a hung broker never returns.
 _SOCKET_OPTIONS = {**_TIMEOUTS, "socket_keepalive": True}
-BOUNDED_OPTIONS = {**_TIMEOUTS, "read_timeout": 5, "max_retries": 1}
+BOUNDED_OPTIONS = {**_TIMEOUTS, "read_timeout": 5, "write_timeout": 5, "max_retries": 1}
+"""On RabbitMQ, these apply fully only to a connection that is given to `watch_connection`."""
 RETRY_SETTINGS = {
     "broker_channel_error_retry": True,  # Otherwise a worker exits when Redis is read-only or full.
     "broker_connection_retry": True,
@@ -132,7 +134,9 @@ def waiting_in(producer: Any, queue: str) -> int:
 
 def bounded_connection(app: Any) -> Any:
     """Return a new connection to an app's broker that fails within seconds."""
-    return app.connection_for_write(connect_timeout=connect_timeout_s(app), transport_options=BOUNDED_OPTIONS)
+    connection = app.connection_for_write(connect_timeout=connect_timeout_s(app), transport_options=BOUNDED_OPTIONS)
+    watch_connection(connection)
+    return connection
 
 
 def consumed_queues(app: Any) -> set[str] | None:

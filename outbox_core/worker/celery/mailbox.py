@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from kombu.entity import Exchange, Queue
 
 from outbox_core.engine.dispatch.loop import IDLE, Loop
+from outbox_core.tasks.internals import watch_connection
 from outbox_core.worker.celery.broker import BOUNDED_OPTIONS, connect_timeout_s
 
 if TYPE_CHECKING:
@@ -84,7 +85,9 @@ class BrokerMailbox:
         """Both directions use the broker from which workers read."""
         options = {**BOUNDED_OPTIONS, "fanout_patterns": True, "confirm_publish": False}
         timeout_s = connect_timeout_s(self._app)
-        return self._app.connection_for_read(heartbeat=0, connect_timeout=timeout_s, transport_options=options)
+        connection = self._app.connection_for_read(heartbeat=0, connect_timeout=timeout_s, transport_options=options)
+        watch_connection(connection)
+        return connection
 
     def _receive(self) -> float:
         try:
