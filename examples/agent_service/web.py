@@ -9,7 +9,7 @@ from typing import Annotated
 from uuid import UUID, uuid4
 
 from agent import app, connect, outbox, run_agent  # type: ignore[import-not-found]
-from fastapi import APIRouter, Body, Cookie, Depends, FastAPI, Header, HTTPException, Request
+from fastapi import APIRouter, Body, Cookie, Depends, FastAPI, Header, HTTPException, Query, Request
 from fastapi.responses import FileResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from pydantic import BaseModel, Field, HttpUrl
@@ -70,9 +70,11 @@ async def start(question: Question, login: User) -> dict[str, str]:
 
 @one_run.get("/output", response_class=EventSourceResponse)
 async def output(
-    run_id: RunId, last_event_id: Annotated[int, Header(ge=0, le=10**9)] = 0
+    run_id: RunId,
+    last_event_id: Annotated[int, Header(ge=0, le=10**9)] = 0,
+    after: Annotated[int, Query(ge=0, le=10**9)] = 0,
 ) -> AsyncIterator[ServerSentEvent]:
-    async for item in outbox.aoutput(run_id, after=last_event_id):
+    async for item in outbox.aoutput(run_id, after=max(after, last_event_id)):
         data = {"value": item.value, "part": item.part, "is_first": item.is_first}
         yield ServerSentEvent(id=str(item.offset), data=data)
     yield ServerSentEvent(event="end", data=await app.AsyncResult(run_id).astate())

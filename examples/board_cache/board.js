@@ -33,31 +33,37 @@ function replaceCards(list) {
   show();
 }
 
-const stream = new EventSource("/events");
-stream.onopen = () => { byId("state").textContent = "connected"; };
-stream.onerror = () => {
-  byId("state").textContent = "connection lost; trying again …";
-  lost = true;
-};
-stream.addEventListener("board", (event) => {
-  replaceCards(JSON.parse(event.data).cards);
-  if (lost) addLogEntry("reconnected and reloaded the board");
-  lost = false;
-});
-stream.addEventListener("reconciled", (event) => {
-  const change = JSON.parse(event.data);
-  replaceCards(change.cards);
-  addLogEntry(`reconciled: ${change.why}`);
-});
-stream.addEventListener("deleted", (event) => {
-  const change = JSON.parse(event.data);
-  cards.delete(change.card_id);
-  show();
-  addLogEntry(`${change.card_id} was deleted`);
-});
-stream.addEventListener("restored", (event) => {
-  const change = JSON.parse(event.data);
-  cards.set(change.card_id, change);
-  show();
-  addLogEntry(`${change.card_id} was restored`);
-});
+function connect() {
+  const stream = new EventSource("/events");
+  stream.onopen = () => { byId("state").textContent = "connected"; };
+  stream.onerror = () => {
+    byId("state").textContent = "connection lost; trying again …";
+    lost = true;
+    // The browser does not reconnect after an error status, such as a proxy's 502.
+    if (stream.readyState === EventSource.CLOSED) setTimeout(connect, 3000);
+  };
+  stream.addEventListener("board", (event) => {
+    replaceCards(JSON.parse(event.data).cards);
+    if (lost) addLogEntry("reconnected and reloaded the board");
+    lost = false;
+  });
+  stream.addEventListener("reconciled", (event) => {
+    const change = JSON.parse(event.data);
+    replaceCards(change.cards);
+    addLogEntry(`reconciled: ${change.why}`);
+  });
+  stream.addEventListener("deleted", (event) => {
+    const change = JSON.parse(event.data);
+    cards.delete(change.card_id);
+    show();
+    addLogEntry(`${change.card_id} was deleted`);
+  });
+  stream.addEventListener("restored", (event) => {
+    const change = JSON.parse(event.data);
+    cards.set(change.card_id, change);
+    show();
+    addLogEntry(`${change.card_id} was restored`);
+  });
+}
+
+connect();

@@ -8,6 +8,7 @@ import signal
 import socket
 import sys
 from datetime import timedelta
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -250,6 +251,10 @@ def test_a_real_browser_sees_deletions_and_restores_arrive_and_gets_over_a_resta
         wait_until(lambda: len(shown("#cards > li")) == 12, SEEN_WITHIN_S, "the restore")
         cache.kill()
         wait_until(lambda: "lost" in shown("#state")[0], SEEN_WITHIN_S, "the page says so")
+        # As a proxy would, this answers the next request with an error status, here 501.
+        with HTTPServer(("127.0.0.1", httpx.URL(cache.url).port), BaseHTTPRequestHandler) as proxy:
+            proxy.timeout = SEEN_WITHIN_S
+            proxy.handle_request()
         cache.boards.delete_card("card-07")
         cache.start()
         cache.await_equal("what was missed")

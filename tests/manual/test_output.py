@@ -75,6 +75,15 @@ def await_text(page, *paragraphs):
     page.wait_for_function(f"wanted => {shown} === JSON.stringify(wanted)", arg=list(paragraphs))
 
 
+def answer_with(page, *statuses):
+    """Answer the next requests for a stream as a proxy would. Return the statuses that are left."""
+    left = list(statuses)
+    page.route(
+        re.compile("/(output|events)"), lambda route: route.fulfill(status=left.pop(0)) if left else route.fallback()
+    )
+    return left
+
+
 def read(run, user=42, last_event_id=None):
     headers = {"Cookie": f"user={user}"} | ({} if last_event_id is None else {"Last-Event-ID": last_event_id})
     return httpx.get(f"{run}output", headers=headers, timeout=WITHIN_S)
@@ -84,9 +93,9 @@ def offsets(response):
     return [int(one) for one in re.findall(r"^id: (\d+)$", response.text, re.MULTILINE)]
 
 
-def test_the_page_survives_a_retry_a_reload_and_a_lost_connection(site, page):
+def test_the_page_survives_a_retry_a_reload_a_lost_connection_and_error_statuses(site, page):
     requests = []
-    page.on("request", lambda request: request.url.endswith("/output") and requests.append(request))
+    page.on("request", lambda request: "/output" in request.url and requests.append(request))
     page.goto(site.ask("Count to five"))
     await_text(page, OUTLINE, "A wrong start", "Writing…")
     site.open_gate("fail")
@@ -103,7 +112,12 @@ def test_the_page_survives_a_retry_a_reload_and_a_lost_connection(site, page):
     await_text(page, OUTLINE, "One, two, three, four, ", "Writing…")
     assert requests[-1].all_headers()["last-event-id"] == "7"
 
-    site.open_gate("finish")
+    statuses = answer_with(page, 502, 404, 500)
+    site.web.kill()
+    site.start_web()
+    with page.expect_response(lambda response: response.ok and response.url.endswith("/output?after=8")):
+        site.open_gate("finish")
+    assert not statuses
     await_text(page, OUTLINE, "One, two, three, four, five.", "Done.")
     page.screenshot(path=site.shop.folder / "output.png")
     sent = len(requests)
@@ -118,6 +132,12 @@ def test_the_page_shows_that_a_run_has_failed_and_nothing_to_another_user(site, 
     page.context.add_cookies([{"name": "user", "value": "4", "url": site.url}])
     page.reload()
     await_text(page, "Not available. Try a reload.")
+
+
+def test_the_page_waits_for_a_stream_that_fails_at_first(site, page):
+    answer_with(page, 500, 500)
+    page.goto(site.ask("refuse"))
+    await_text(page, "Refusing", "Sorry", "The answer is incomplete.")
 
 
 def test_the_endpoint_checks_the_user_and_the_last_event_id(site):

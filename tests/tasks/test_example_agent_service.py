@@ -17,6 +17,7 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from examples.agent_service.fake_model import FakeModel
 from tests.manual.programs import ROOT, programs_of
+from tests.manual.test_output import answer_with
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
@@ -176,7 +177,9 @@ def approve(service, page):
 def test_each_run_is_billed_once_however_it_ends(service, page, tmp_path):
     secrets = {customer: service.add_webhook(customer) for customer in ("acme", "globex")}
 
+    statuses = answer_with(page, 502, 503)
     approved = ask(service, page)
+    assert not statuses
     page.get_by_role("button", name="Approve").wait_for()
     page.reload()
     page.get_by_role("button", name="Approve").wait_for()

@@ -7,6 +7,7 @@ import httpx
 import pytest
 
 from tests.acceptance.stack import ROOT
+from tests.manual.test_output import answer_with
 from tests.tasks.deployment import deployment, free_ports
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("L27")]
@@ -46,6 +47,7 @@ def test_a_card_that_one_browser_shreds_leaves_the_page_of_another(urls):
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=CHROMIUM) as browser:
         pages = [browser.new_page() for _ in urls]
         for page, url in zip(pages, urls, strict=True):
+            answer_with(page, 502)
             page.goto(url)
             page.wait_for_selector("#letter")
         pages[0].click("#letter button")
