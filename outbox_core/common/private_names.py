@@ -106,9 +106,11 @@ USES = (
     Uses("celery.worker.consumer.consumer:Consumer", "connect ensure_connected on_connection_error_after_connected"),
     Uses("celery.worker.consumer.consumer:Consumer", in_code="init_callback restart_count"),
     Uses("celery.worker.consumer.consumer:Consumer", in_code="timer_entries_before_start", since="5.7"),
+    Uses("celery.worker.consumer.consumer:Consumer", "cancel_active_requests", since="5.7"),
     Uses("celery.worker.consumer.events:Events", "_close"),
     Uses("celery.worker.request:Request", "_announce_revoked _already_revoked _terminate_on_ack"),
     Uses("celery.worker.request:Request", "_already_cancelled", "_argsrepr _kwargsrepr"),
+    Uses("celery.worker.worker:WorkController", "wait_for_soft_shutdown"),
     # billiard
     Uses("billiard.pool", "GUARANTEE_MESSAGE_CONSUMPTION_RETRY_LIMIT"),
     Uses("billiard.pool:ApplyResult", in_code="_accepted _job _soft_timeout _timeout"),

@@ -68,7 +68,7 @@ class PoolFeeder:
 
     def __init__(self, consumer: Any, installation: Installation) -> None:
         self.consumer = consumer
-        self.closing = False
+        self._is_closing = False
         self._installation = installation
         self._lacks_default_queue = installation.lacks_default_queue
         self._backends = installation.tasks.backends
@@ -204,7 +204,14 @@ class PoolFeeder:
 
     def is_stopping(self) -> bool:
         """Return whether the worker was asked to stop."""
-        return self.closing or is_requested(state.should_stop) or is_requested(state.should_terminate)
+        return self._is_closing or is_requested(state.should_stop) or is_requested(state.should_terminate)
+
+    def note_stopping(self) -> None:
+        """Take no more work, and wake the threads that tell the running tasks and the other workers."""
+        self._is_closing = True
+        self.loop.wake_if_resting()
+        if hasattr(self, "dispatcher"):
+            self.dispatcher.note_busy()
 
     def _is_stalled(self) -> bool:
         return self._stalls is not None and self._stalls.is_stalled
@@ -249,8 +256,9 @@ class PoolFeeder:
         if autoscaler:
             return int(autoscaler.max_concurrency)
         pool = self.consumer.pool
-        # In Celery 5.5, a gevent pool's `num_processes` counts only the running greenlets.
-        return int(pool.limit if pool.is_green else pool.num_processes)
+        # In Celery 5.5, a gevent pool's `num_processes` counts only the running greenlets. A prefork pool that has
+        # stopped raises AttributeError for it.
+        return int(pool.limit if pool.is_green or self.is_stopping() else pool.num_processes)
 
     def _ordinary(self) -> int:
         return max(0, len(state.reserved_requests) - len(self._requests))
@@ -327,7 +335,7 @@ class PoolFeeder:
             self._installation.tasks.note_shutdown()
         if self._stalls is not None and self._has_work():
             self._stalls.loop.wake_if_resting()
-        self._check_due = self._check.is_due() and not self.closing and self._has_work()
+        self._check_due = self._check.is_due() and not self._is_closing and self._has_work()
         if not (self._queued or self._resubmit or self._terminated or self._check_unwanted or self._check_due):
             return REST_S if self.is_idle() else _CHECK_S
         if self.consumer.hub is not None:

@@ -46,7 +46,7 @@ class HealthFile:
         if self._is_started:
             return
         signals.task_received.connect(self._note_received, weak=False)
-        self._start(lambda connection: self._worker_problem(consumer, connection), lambda: _poll_problem(consumer))
+        self._start(lambda connection: self._worker_problem(consumer, connection), lambda: _worker_outage(consumer))
 
     def watch_beat(self, scheduler: Any) -> None:
         """Start reporting on beat."""
@@ -82,6 +82,8 @@ class HealthFile:
     def _worker_problem(self, consumer: Any, connection: Any) -> str:
         received, self._received = self._received, False
         busy = bool(consumer.controller.state.reserved_requests)
+        if busy and consumer.outbox_feeder.is_stopping():  # A restart would kill the tasks that it is finishing.
+            return ""
         tasks = consumer.task_consumer
         responds = self._take_loop_ran() or (busy and type(consumer.pool).__module__.endswith(".solo"))
         consumer.timer.call_after(0, self._note_loop)
@@ -131,8 +133,10 @@ class HealthFile:
         staged.replace(self._path)
 
 
-def _poll_problem(consumer: Any) -> str:
-    """Judge by the worker's own polls, which use the connections that its claims use."""
+def _worker_outage(consumer: Any) -> str:
+    """Return why a worker is not ready. MongoDB is judged by its polls, which use the connections of its claims."""
+    if consumer.outbox_feeder.is_stopping():
+        return "it is shutting down"
     service = consumer.outbox_service
     if service is None or service.dispatcher is None:
         return ""

@@ -11,6 +11,7 @@ from celery.worker import state
 from outbox_core.handlers import registry
 from outbox_core.outbox import Outbox
 from outbox_core.worker.celery.broker import keep_reconnecting
+from outbox_core.worker.celery.cold_shutdown import ColdShutdown
 from outbox_core.worker.celery.control import extend_panel
 from outbox_core.worker.celery.failed_start import exit_on_error
 from outbox_core.worker.celery.feeder import PoolFeeder, is_requested
@@ -38,11 +39,13 @@ class DispatcherStep(bootsteps.StartStopStep):
         super().__init__(consumer, **options)
         self._installation: Installation = consumer.app.outbox_installation
         self._feeder = PoolFeeder(consumer, self._installation)
+        self._cold_shutdown = ColdShutdown(self._feeder)
         self._mailbox = BrokerMailbox(consumer.app)
         self._service: WorkerService | None = None
         self._guard: BrokerGuard | None = None
         keep_reconnecting(consumer.app)  # The consumer reads these settings before it starts any step.
         consumer.outbox_service = None
+        consumer.outbox_feeder = self._feeder
         consumer.outbox_intake = Intake(consumer, self._feeder)
         consumer.blueprint.on_start = self._prepare
 
@@ -55,6 +58,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         self._guard = BrokerGuard(self._feeder)
         ConsumerStart(self._feeder, self._start_without_broker)
         extend_panel()
+        self._cold_shutdown.wrap_signal_handlers()
 
     @exit_on_error()
     def _start_without_broker(self) -> None:
@@ -101,14 +105,14 @@ class DispatcherStep(bootsteps.StartStopStep):
 
     def close(self, _consumer: Any) -> None:
         """Stop claiming, and end the runs if the shutdown is cold."""
-        self._feeder.closing = True
+        self._feeder.note_stopping()
         if is_requested(state.should_terminate):
-            self._feeder.cancel_all()
+            self._cold_shutdown.end_runs()
 
     def shutdown(self, _consumer: Any) -> None:
         """Store what remains. The pool has stopped."""
         service, self._service = self._service, None
-        self._feeder.closing = True
+        self._feeder.note_stopping()
         self._feeder.close()
         if self._guard is not None:
             self._guard.close()

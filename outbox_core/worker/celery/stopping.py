@@ -41,7 +41,8 @@ class RunStopper:
         self._pool = pool
         self._kill_at: dict[OutboxRequest, float] = {}
         self.lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
-        self.loop = Loop("ending runs", self._step, on_demand=True)
+        # Under gevent, a signal handler cannot start a thread.
+        self.loop = Loop("ending runs", self._step, on_demand=not pool.is_green)
 
     def stop(self, request: OutboxRequest, grace_s: float) -> None:
         """End a request's run now or, if the pool has not accepted it yet, as soon as it has."""
@@ -73,7 +74,8 @@ class RunStopper:
             return
         if not request.interrupted:
             request.interrupted = True
-            self._pool.terminate_job(request.worker_pid, TERM_SIGNAL)
+            if not request.cancellation.is_too_late:  # A prefork process checks its own copy.
+                self._pool.terminate_job(request.worker_pid, TERM_SIGNAL)
         elif time.monotonic() >= self._kill_at[request]:
             is_first = not request.killed
             request.killed = True

@@ -133,6 +133,15 @@ def wrap_connecting(consumer: Any, wrap: Callable[..., Any]) -> None:
     consumer.ensure_connected = partial(wrap, consumer.ensure_connected)
 
 
+def wrap_cold_shutdown(consumer: Any, wait: Callable[..., None], cancel: Callable[..., None]) -> None:
+    """Replace the methods with which a cold shutdown waits for tasks and cancels them. Each is given the original."""
+    worker = consumer.controller
+    worker.wait_for_soft_shutdown = partial(wait, worker.wait_for_soft_shutdown)
+    for name in ("cancel_active_requests", "cancel_all_unacked_requests"):  # Celery has renamed the second.
+        if hasattr(consumer, name):
+            setattr(consumer, name, partial(cancel, getattr(consumer, name)))
+
+
 def _listen_or_retry(control: Any, listen: Callable[[Any], None], consumer: Any) -> None:
     """Call `listen`, which declares the worker's queue for remote control, and again later if a silence prevented that.
 
