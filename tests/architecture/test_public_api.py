@@ -6,7 +6,7 @@ import pytest
 from tests.acceptance.stack import ROOT
 from tests.acceptance.test_scaling import extract_release
 
-LAST_RELEASE = "de950d6"
+LAST_RELEASE = "1bd8577"
 
 PUBLIC = {
     "common.limits": ["Limits"],
