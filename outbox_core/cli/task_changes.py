@@ -50,7 +50,7 @@ _HELP = {
     "Suspended tasks are included by id, --state suspended, --step or --accept-changes. They run their code again, and "
     "their waits do not end.",
     TaskAction.CANCEL: "Cancel tasks that are not running.\n\nTheir results become REVOKED, and the rest of their "
-    "chains never run. Failed tasks are cancelled only by id or with --state failed.",
+    "chains never run. Failed tasks without undos are cancelled only by id or with --state failed.",
     TaskAction.TERMINATE: "Stop running tasks, and cancel the others.\n\nThe tasks that they wait for are "
     "terminated too. Add --state running to leave the others. With --tag, it waits up to ten seconds for the runs to "
     "stop, and also terminates the calls that they make meanwhile.",
@@ -172,7 +172,10 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
             if not counts.seen:
                 filters.report_unknown(outbox)
             # A task that was erased before may still have a result in another backend.
-            if (counts.settled or (is_erasure and named)) and not dry_run:
+            is_needed = bool(counts.settled or (is_erasure and named))
+            # A count can miss a short task that calls itself.
+            is_needed |= action is TaskAction.TERMINATE and bool(filters.tag)
+            if is_needed and not dry_run:
                 if counts.settled and not yes and (is_erasure or not task_ids):
                     say_remains(counts.remains)
                     _confirm(action, counts.settled, accept_changes=accept_changes)
@@ -226,7 +229,7 @@ def _report_counts(
         return
     if action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:
         filters.report_left_out(outbox)
-    if action in {TaskAction.CANCEL, TaskAction.TERMINATE}:
+    if action in {TaskAction.CANCEL, TaskAction.TERMINATE} and not filters.tag:  # For a tag, that is a failure.
         report_unrelayed(outbox)
 
 

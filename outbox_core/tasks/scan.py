@@ -92,6 +92,8 @@ class TaskScan:
     workflows: bool = False
     with_steps: bool = False
     """Whether to leave out the tasks that have no steps, no undos and no failed run that had any."""
+    failed_with_undo: bool = False
+    """Whether to leave out the failed tasks, except those whose undos a stop would start."""
     open_waits: bool = False
     with_held: bool = False
     with_own: bool = False

@@ -52,7 +52,7 @@ def test_a_termination_fails_for_a_run_that_does_not_stop(find, monkeypatch):
     monkeypatch.setattr(terminating, "STOP_WAIT_S", 0.2)
     report = find(tags=USER).change("terminate", **OPERATOR)
     assert (report.settled, report.failed, list(report.failures.values())) == (0, 1, ["shop.ship is still unfinished"])
-    assert "outbox tasks pause" in report.warnings[0]
+    assert "run the same command again" in report.warnings[0]
 
 
 def test_a_task_that_release_0_6_has_erased_loses_its_tags_and_output(mongo_harness, find):

@@ -40,6 +40,7 @@ from outbox_core.engine.limits.charges import read_charges
 from outbox_core.engine.model.effect import Enqueued, Origin
 from outbox_core.engine.model.matches import launch_id_of
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES
+from outbox_core.engine.model.stopped_loops import LOOP_STOP, loop_keys
 from outbox_core.engine.model.stored_values import StoredValue
 from outbox_core.engine.store.chunks import ChunkWrites
 from outbox_core.engine.store.effects_codec import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
@@ -134,9 +135,17 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         ]
 
     def revocations_of(self, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
-        keys = [key for task in tasks for key in task.revocation_keys()]
-        query = {"_id": {"$in": keys}}
-        return revocation_times(self._find(REVOCATIONS, query, hint=BY_ID, batch_size=len(keys) + 1) if keys else ())
+        of_loops = {task_key(task.tenant_id, task.task_id): keys for task in tasks if (keys := loop_keys(task))}
+        wanted = [key for task in tasks for key in task.revocation_keys()]
+        wanted += dict.fromkeys(key for keys in of_loops.values() for key in keys)
+        if not wanted:
+            return {}
+        query = {"_id": {"$in": wanted}}
+        times = dict(revocation_times(self._find(REVOCATIONS, query, hint=BY_ID, batch_size=len(wanted) + 1)))
+        for effect_id, keys in of_loops.items():
+            if any(times[key] + LOOP_STOP >= self._now() for key in keys if key in times):
+                times[effect_id] = self._now() + LOOP_STOP  # As if its own id had been revoked since it was called.
+        return times
 
     def _existing(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> set[str]:
         """Return the effect ids of the unique calls that are stored already. No call may be merged into those."""

@@ -585,8 +585,9 @@ class NewTask:
         return [task_key(scope, self.task_id) for scope in (self.tenant_id, ALL_TENANTS)]
 
     def is_revoked(self, revocations: Mapping[str, datetime]) -> bool:
-        """Return whether the call is revoked, given the times of the remembered revocations."""
-        times = [revocations[key] for key in self.revocation_keys() if key in revocations]
+        """Return whether the call is revoked, given what `revocations_of` has returned for it."""
+        keys = self.revocation_keys() or [task_key(self.tenant_id, self.task_id)]
+        times = [revocations[key] for key in keys if key in revocations]
         return self.revoked or any(self.called_at is None or at >= self.called_at for at in times)
 
 
@@ -616,6 +617,8 @@ class StoredCall:
     """Whether it `is_named` and no worker has computed its keys yet."""
     deadline_at: datetime | None = None
     """When it is terminated."""
+    has_followers: bool = False
+    """See `StoredEffect.has_followers`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,7 +53,7 @@ from outbox_core.operations.tasks.selecting import (
     without_suspended,
 )
 from outbox_core.operations.tasks.signals import Signaller, operator_signal
-from outbox_core.operations.tasks.terminating import left_running, terminate_rest
+from outbox_core.operations.tasks.terminating import await_relay, left_running, terminate_rest
 from outbox_core.operations.tasks.undo_preview import preview_undos
 from outbox_core.operations.tasks.unstored import scheduled_since, unstored_members
 from outbox_core.tasks.scan import WITH_ERRORS, TaskPosition, TaskScan
@@ -169,7 +169,7 @@ class TaskQuery:
         scan = with_rarest_tag_first(self._store.search, replace(self._scan, now=now, subscribed=self._subscribed()))
         return replace(scan, started=started_among(self._store.search, scan, is_page=is_page))
 
-    def change(  # noqa: PLR0911, PLR0913 - one return for each kind of action; as DeadLetters.replay
+    def change(  # noqa: PLR0911, PLR0913, PLR0915 - one return for each kind of action; as DeadLetters.replay
         self,
         action: str,
         *,
@@ -193,13 +193,15 @@ class TaskQuery:
         """Change the matching tasks, at most `rate` per second, and audit each change.
 
         "retry" retries failed tasks, and "run" makes scheduled and retrying ones due. "cancel" ends tasks that are not
-        running, including failed ones if they were selected by id or state. "terminate" also stops running tasks.
+        running, including failed ones that still have undos or were selected by id or state. "terminate" also stops
+        running tasks.
         With `without_undo`, both skip the undos of these tasks and of the tasks that they wait for.
         "move" moves them `to` another queue. "erase" removes the data of ended tasks, and refuses unfinished ones.
 
         A cancellation by filter has a warning if it leaves running tasks. A termination by tag waits up to ten seconds
         for its runs to stop, and also terminates the matching calls that were made meanwhile, even after `as_of`.
-        Its `failures` name the tasks that are still unfinished then.
+        Its `failures` name the tasks that are still unfinished then. Both count it as a failure if calls with the tag
+        may still be waiting in PostgreSQL.
 
         "erase" lists what it leaves in the report's `remains`. `with_calls` also erases the tasks that these have
         called, or were followed or replaced by. Unless `without_postgres`, it needs the workers' PostgreSQL.
@@ -234,11 +236,12 @@ class TaskQuery:
         require_callbacks(progress=progress)
         runtime = stopped_by(stopping, self._runtime)
         limiter = RateLimiter(runtime, require_rate(rate))
+        if not dry_run:
+            forbid_in_observer(f"{wanted} tasks")
+        unrelayed = self._await_relay(wanted, dry_run=dry_run)
         scan = self._scan_now()
         until = as_of or scan.now + MILLISECOND
         report = SettleReport(until=until)
-        if not dry_run:
-            forbid_in_observer(f"{wanted} tasks")
         if wanted is TaskAction.ERASE:
             postgres = self._postgres(optional=without_postgres)
             eraser = TaskEraser(self._store, runtime, request, postgres, with_calls=with_calls, dry_run=dry_run)
@@ -264,7 +267,7 @@ class TaskQuery:
                 return report
             return _apply(repeater, repeater.pages(rate), limiter, replace(report, settled=0), progress)
         changer = self._changer(wanted, runtime, request, to)
-        unstored = unstored_members(self._reader, scan, until)
+        unstored = unrelayed + unstored_members(self._reader, scan, until)
         needs_survey = wanted is TaskAction.RETRY and (dry_run or bool(request.despite))
         refused = survey(self._reviews(scan, request), request) if needs_survey else SettleReport()
         if dry_run:
@@ -278,6 +281,11 @@ class TaskQuery:
         report = _apply(changer, pages, limiter, report, progress)
         report = self._terminate_rest(runtime, changer, limiter, report, progress)
         return unstored + report + self._left_running(wanted)
+
+    def _await_relay(self, action: TaskAction, *, dry_run: bool) -> SettleReport:
+        """Before a stop by tag, wait for the calls in PostgreSQL. A termination does that at its end instead."""
+        is_due = action is TaskAction.CANCEL or (action is TaskAction.TERMINATE and dry_run)
+        return await_relay(self._outbox) if is_due and self._scan.tags else SettleReport()
 
     def _left_running(self, action: TaskAction) -> SettleReport:
         if action is not TaskAction.CANCEL or self._ids or TaskState.RUNNING not in self._scan.states:
@@ -300,7 +308,8 @@ class TaskQuery:
             pages = iter(pages_of(rows, min(_CHANGED_ROWS, limiter.rate)))
             return _apply(changer, pages, limiter, so_far, progress)
 
-        return terminate_rest(replace(self._reader, runtime=runtime), self._scan_now, changer, terminate, report)
+        reader = replace(self._reader, runtime=runtime)
+        return terminate_rest(reader, self._scan_now, self._outbox, changer, terminate, report)
 
     def _postgres(self, *, optional: bool) -> PostgresAccess:
         if self._outbox is None:

@@ -39,9 +39,13 @@ def scan_for(reader: TaskReader, action: TaskAction, scan: TaskScan, as_of: date
         scan = replace(scan, kinds=(TASK,))  # The data of a match is in its event.
     chosen = bool(reader.ids) or scan.states == (TaskState.FAILED,)
     states = tuple(state for state in states_for(action, discard=chosen) if state in scan.states)
+    is_stop = action in {TaskAction.CANCEL, TaskAction.TERMINATE}
+    if is_stop and not reader.ids and TaskState.FAILED in scan.states and TaskState.FAILED not in states:
+        scan = replace(scan, failed_with_undo=True)
+        states = (*states, TaskState.FAILED)
     scan = replace(scan, states=states, oldest_first=True, delayed=action is TaskAction.RUN)
     scan = replace(scan, with_own=action is TaskAction.MOVE, with_erased=action is not TaskAction.ERASE)
-    scan = replace(scan, with_merged=action not in {TaskAction.CANCEL, TaskAction.TERMINATE})
+    scan = replace(scan, with_merged=not is_stop)
     if action in {TaskAction.RUN, TaskAction.AGAIN} or states == (TaskState.FAILED,):
         # Otherwise a task that fails again would be found again.
         return replace(scan, until=min(scan.until or as_of, as_of - MILLISECOND))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
 from outbox_core.common.tags import TAGS
 from outbox_core.engine.model.call_messages import ENCODED
-from outbox_core.engine.model.effect import ACCUMULATE, LAUNCH, PROJECTION, TASK
+from outbox_core.engine.model.effect import ACCUMULATE, LAUNCH, PROJECTION, RESTORED, TASK
 from outbox_core.engine.model.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import EVENT_FIELDS, OUTPUT_ENTRIES, OUTPUT_TEXTS
@@ -229,6 +229,9 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
         yield {"merged_calls": {"$gt": 0}}
     if not scan.with_merged and scan.subscription:
         yield {"origin.shared": True}
+    if scan.failed_with_undo:
+        without_undo = [{"has_undo": None}, {"without_undo": True}, {"error_class": RESTORED}]
+        yield {"state": State.FAILED.value, "$or": without_undo}
     if scan.open_waits:
         yield {**_NOT_SUSPENDED, OPEN_WAIT: {"$exists": False}}
         yield {"revoked": True}

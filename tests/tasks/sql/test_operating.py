@@ -295,3 +295,12 @@ def test_a_worker_that_relays_is_woken_for_consumers_of_cards(deploy):
     wait_until(lambda: outbox.consumers("acme").all()[0].lease_until is None, 20)
     delivered = len(seen.read_text())
     wait_until(lambda: is_delivered_after(delivered), 20)
+
+
+@pytest.mark.parametrize("command", ["cancel", "terminate"])
+def test_a_stop_by_tag_exits_with_1_while_calls_wait_for_the_relay(site, command):
+    line = f"tasks {command} --tag user=42 --yes --why test"
+    assert "PostgreSQL" not in site.cli(line, postgres_url=site.owner)
+    site.add_rows(1, age="1 minute")
+    assert "1 call waits in PostgreSQL" in site.cli(line, code=1, postgres_url=site.owner)
+    assert "backlog cannot be read" in site.cli(line, code=1, postgres_url=site.down)

@@ -171,3 +171,18 @@ def test_a_retry_that_commits_between_the_read_and_the_write_is_complete(app, tr
     trips.release(lambda step: trips.book(step, "room"))
     trips.settle()
     assert (trips.state, trips.undone) == (("cancelled", ROOM) if way == "revoke" else ("succeeded", []))
+
+
+@pytest.mark.parametrize("action", ["cancel", "terminate"])
+def test_a_filter_stops_it_and_leaves_other_failed_calls(app, trips, action):
+    fail(trips, tags={"user": 42})
+    trips.define("broken", too_large).apply_async(task_id="other", tags={"user": 42})
+    trips.flows.work()
+    query = app.outbox.find_tasks(tags={"user": 42})
+    counted = query.change(action, **OPERATOR, dry_run=True)
+    assert (counted.settled, len(counted.undos)) == (1, 1)
+    assert app.outbox.find_tasks(tags={"user": 42}, state="waiting").change(action, **OPERATOR).seen == 0
+    report = query.change(action, **OPERATOR)
+    trips.settle()
+    assert (report.settled, report.failed, trips.state, trips.undone) == (1, 0, "cancelled", ROOM)
+    assert app.outbox.task("other").task.state == "failed"
