@@ -31,6 +31,8 @@ class OperatorRequest:
     accept_changes: bool = False
     terminate: bool = False
     without_undo: bool = False
+    at_deadline: bool = False
+    """Whether the task is stopped because its own deadline has passed."""
     despite: tuple[str, ...] = ()
     accepted: tuple[tuple[str, str], ...] = ()
 

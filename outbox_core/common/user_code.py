@@ -99,11 +99,11 @@ def reraise_shutdown(error: BaseException) -> None:
     if isinstance(error, Exception | BotOverstayedError):
         return
     ctrl_c = isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    if ctrl_c or isinstance(error, RunCancelledError) or _stops_greenlet(error) or _raised_by_signal_handler(error):
+    if ctrl_c or isinstance(error, RunCancelledError) or stops_greenlet(error) or _raised_by_signal_handler(error):
         raise error
 
 
-def _stops_greenlet(error: BaseException) -> bool:
+def stops_greenlet(error: BaseException) -> bool:
     """Recognise how the gevent pool ends a task: at its time limit, or when it is terminated."""
     gevent = sys.modules.get("gevent")
     return gevent is not None and isinstance(error, gevent.Timeout | gevent.GreenletExit)

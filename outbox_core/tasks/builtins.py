@@ -10,7 +10,8 @@ Operators see them in listings under these names:
 - `outbox.end_replaced` ends a task that a chain has replaced, if that chain stops before its last task, and
   `outbox.close_replaced` if an expected exception ends it.
 - `outbox.store_result`, `outbox.store_revoked` and `outbox.copy_result` store the results of a task that will not run,
-  of cancelled tasks, and of relayed calls that were merged. `outbox.store_revoked` also sends `task_revoked`.
+  of cancelled tasks, and of relayed calls that were merged. `outbox.store_revoked` also sends `task_revoked`, and
+  ends the rest of a stopped task's canvas.
 - `outbox.write_result` writes a result that a Redis result backend did not take.
 - `outbox.forget_results` removes the results of erased tasks from a backend such as Redis.
 - `outbox.relay` holds a row of a SQL transaction that the relay could not store, or that was too large for a row.
@@ -53,13 +54,23 @@ from outbox_core.engine.model.outcomes import CANCELLED, DropReason
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chord_writes import ChordEnded
-from outbox_core.engine.workflows.chords import CHECK, END, ChordState, check_call, end_task_id, ending_call, task_ids
+from outbox_core.engine.workflows.chords import (
+    CHECK,
+    END,
+    RESUME,
+    ChordState,
+    check_call,
+    end_task_id,
+    ending_call,
+    task_ids,
+)
 from outbox_core.engine.workflows.ending import (
     CLOSE_REPLACED,
     END_REPLACED,
     FORGET_RESULTS,
     REFUSED_OUTCOME,
     REVOKE_CHILDREN,
+    REVOKED_TOO_LATE,
     STOPPED_TASK,
     STORE_RESULT,
     STORE_REVOKED,
@@ -73,6 +84,8 @@ from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import CALLERS_TAGS, EXACT_ERROR
 from outbox_core.tasks.canvas.batches import held_calls
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
+from outbox_core.tasks.canvas.never_called import store_never_called
+from outbox_core.tasks.canvas.plans import listed
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.canvas.shortening import shorter_body
 from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, task_of, walk
@@ -93,7 +106,7 @@ from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.merged import COPY_RESULT, followed
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
 from outbox_core.tasks.sql.rows import STORE_CHUNK
-from outbox_core.tasks.steps.calls import RESUME, end_call
+from outbox_core.tasks.steps.calls import end_call
 from outbox_core.tasks.steps.errors import decode_error
 from outbox_core.tasks.steps.signalling import deliver_signal
 from outbox_core.tasks.steps.values import decode_value
@@ -115,7 +128,7 @@ _PUBLISH_ERRORS = (OperationalError, OSError, TransientError)
 _FIRST_CHECK_S = 0.1
 _LONGEST_CHECK_S = 10.0
 _LASTING_FAILURE = timedelta(minutes=1)
-_NEVER_RAN = {DropReason.REVOKED, DropReason.EXPIRED, CANCELLED}
+_STOPPED = {DropReason.REVOKED, DropReason.EXPIRED, CANCELLED, REVOKED_TOO_LATE}
 
 
 class _OwnTask(DurableTask):
@@ -221,6 +234,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
         with as_last_member(self.attempt, chord, stored) as headers:
             _fail_body(self, body, _dependency_error(self.app, failed), headers)
     if failed is not None:
+        _fail_rest_if_stopped(self, body, _dependency_error(self.app, failed))
         close_abandoned(run.store, head)
     ended = ChordEnded(chord_id, succeeded, keep, head.round, shorter, has_tags)
     run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
@@ -309,13 +323,21 @@ def _fail_body(task: _OwnTask, body: Any, error: ChordError, headers: Mapping[st
             backend.chord_error_from_stack(body, error)
 
 
+def _fail_rest_if_stopped(task: _OwnTask, body: Any, error: ChordError) -> None:
+    """After a member was stopped, also fail the groups and links that follow the body, which Celery leaves pending."""
+    if body.task != RESUME and isinstance(error.__cause__, TaskRevokedError):
+        rest = listed(body.options.get("chain")) if body.subtask_type == "group" else [body]
+        store_never_called(task.attempt, rest, error, states.FAILURE)
+
+
 def _error_links(body: Any) -> list[Any]:
     return maybe_list(body["options"].get("link_error")) or []
 
 
 def _dependency_error(app: Any, part: Part) -> ChordError:
     cause = _cause(app, part)
-    error = ChordError(f"Dependency {part.task_id} raised {cause!r}")
+    what = f": {REVOKED_TOO_LATE}" if part.reason == REVOKED_TOO_LATE else f" raised {cause!r}"
+    error = ChordError(f"Dependency {part.task_id}{what}")
     error.__cause__ = cause
     return error
 
@@ -357,7 +379,7 @@ def _cause(app: Any, part: Part) -> BaseException:
         if EXACT_ERROR in stored:
             return decode_error(app, app.conf.task_serializer, stored[EXACT_ERROR])
         cause = app.backend.exception_to_python(stored)
-    elif part.reason in _NEVER_RAN:
+    elif part.reason in _STOPPED:
         cause = TaskRevokedError(part.reason)
     elif part.reason == DropReason.IGNORED:
         cause = DefinitiveError(f"task {part.task_id}, or one before it in its chain, raised Ignore")
@@ -520,9 +542,11 @@ def _store_chunk(self: _OwnTask, chunk_id: str, text: str) -> None:
 
 def _store_revoked(self: _OwnTask, *tasks: list[Any]) -> None:
     """Store the results of cancelled tasks, and send `task_revoked`. The backend "outbox" derives the results."""
-    from outbox_core.tasks.running.cancelled import announce_cancelled  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.tasks.running.cancelled import announce_cancelled, end_followers  # noqa: PLC0415 - a sender does not need it
 
     for task_id, bot_id, reply_to in tasks:
+        if task_id.startswith(STOPPED_TASK):
+            end_followers(self.attempt, task_id.removeprefix(STOPPED_TASK))
         handler = self.app.outbox.tasks.get(bot_id)
         backend = handler.task.backend if handler else self.backend
         if reply_to is not None and not isinstance(backend, OutboxBackend):

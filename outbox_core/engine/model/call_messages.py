@@ -34,6 +34,11 @@ def read_message(message: object) -> dict[str, Any]:
     return request
 
 
+def may_have_error_links(message: object) -> bool:
+    """Return False if a stored call certainly has no error links. It is cheaper than decoding the message."""
+    return isinstance(message, str) and ('"errbacks"' in message or ENCODED in message)
+
+
 def _encoded_arguments(encoded: list[Any]) -> dict[str, Any]:
     """Return the arguments that another serializer has written if they are JSON, and otherwise placeholders."""
     with suppress(ValueError, TypeError, IndexError, RecursionError):

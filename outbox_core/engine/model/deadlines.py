@@ -1,8 +1,11 @@
-"""A call's deadline, and its two fields in the task's document.
+"""A call's deadline, and its fields in the task's document.
 
 DEADLINE_AT is the time, by the server's clock, at which the call is terminated. It is removed when the task ends, so
 that its index has only unfinished tasks, and failed ones that still have undos. DEADLINE_MS is the deadline's length.
 It stays, so that a task which is run again gets the same time. `operations/tasks/sweeping.py` ends the calls.
+
+It marks them with OVERDUE, which any other stop removes. Nobody has asked to stop what follows such a call, so its
+error links are called, and if it still succeeds, its canvas continues.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ if TYPE_CHECKING:
 
 DEADLINE_AT = "deadline_at"
 DEADLINE_MS = "deadline_ms"
+OVERDUE = "overdue"
 DEADLINE_PASSED = "its deadline has passed"
 
 _MILLISECOND = timedelta(milliseconds=1)
@@ -63,6 +67,8 @@ def stored_deadline(document: Mapping[str, Any]) -> Deadline | None:
 
 def inherited_deadline(replaced: Mapping[str, Any], successor: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of the earlier deadline of a replaced task and of the task that takes over its id."""
+    if replaced.get(OVERDUE):
+        return {OVERDUE: True, DEADLINE_MS: replaced.get(DEADLINE_MS)}
     having = [one for one in (replaced, successor) if isinstance(one.get(DEADLINE_AT), datetime)]
     if not having:
         return {}

@@ -309,6 +309,11 @@ class Settlement:
     """See `Failed.is_of_task`."""
 
     @property
+    def is_end(self) -> bool:
+        """Whether the call ends, so that neither a further run nor a replacement continues it."""
+        return self.edge.target in {states.State.DONE, states.State.FAILED} and self.outcome != DropReason.REPLACED
+
+    @property
     def is_unsuccessful_end(self) -> bool:
         """Whether the effect ends without success, so that it may have to be undone."""
         return self.edge.target is states.State.FAILED or self.outcome in UNSUCCESSFUL_OUTCOMES

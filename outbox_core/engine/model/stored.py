@@ -17,8 +17,9 @@ from outbox_core.common.tags import TAGS
 from outbox_core.engine.keys.named import Named, read_named
 from outbox_core.engine.keys.staged import EVENTS_KEY, UNMERGED, StagedKey
 from outbox_core.engine.limits.charges import Charges, read_charges
+from outbox_core.engine.model.call_messages import may_have_error_links
 from outbox_core.engine.model.causes import CAUSE, SOURCE
-from outbox_core.engine.model.deadlines import DEADLINE_AT, Deadline, stored_deadline
+from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS, OVERDUE, Deadline, stored_deadline
 from outbox_core.engine.model.effect import LAUNCH, SUSPECT_ATTEMPTS, TASK, FirstCall, Origin
 from outbox_core.engine.model.matches import call_id_of
 from outbox_core.engine.model.outcomes import (
@@ -43,7 +44,7 @@ from outbox_core.engine.model.stored_entries import (
 from outbox_core.engine.workflows.chord_writes import Part
 from outbox_core.engine.workflows.chords import stored_members
 from outbox_core.engine.workflows.paths import OpenWait, read_open_wait
-from outbox_core.engine.workflows.places import Place, stored_place
+from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.engine.workflows.steps import StepKind
 
 if TYPE_CHECKING:
@@ -614,6 +615,11 @@ class StoredEffect:
         return self.document.get("terminated") is True
 
     @property
+    def is_overdue(self) -> bool:
+        """Whether only its own deadline has stopped it."""
+        return self.document.get(OVERDUE) is True
+
+    @property
     def undone_by(self) -> str:
         """The id of the call of `outbox.undo` after which it must not run again, or ""."""
         return stored_text(self.document, "undone_by")
@@ -649,6 +655,13 @@ class StoredEffect:
     def related(self) -> list[str]:
         """The ids by which the other tasks of its workflow find it."""
         return stored_ids(self.document.get("related"))
+
+    @property
+    def has_followers(self) -> bool:
+        """Whether its stop may concern calls that are not stored yet: later tasks, or a deadline's error links."""
+        group = self.place and self.place.group
+        has_later_ids = any(one != group and not one.startswith(root_key("")) for one in self.related)
+        return has_later_ids or (DEADLINE_MS in self.document and may_have_error_links(self.message))
 
     @property
     def members(self) -> tuple[ChordMember, ...]:

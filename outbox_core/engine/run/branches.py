@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -42,7 +42,10 @@ class Branches:
         """The unfinished calls in threads, each with the asyncio task that has started it."""
         self.awaited_threads: list[Future[Any]] = []
         """The calls in threads that the run must wait for, so that they do not overlap a retry. `end` sets it."""
+        self.left_threads: list[Future[Any]] = []
+        """Those, the calls in the application's own executors, and the calls that the task has timed out."""
         self.is_interrupted = False
+        self._in_own_executors: WeakSet[Future[Any]] = WeakSet()
         self._parents: WeakKeyDictionary[Task, Task | None] = WeakKeyDictionary()
         self._in_steps: list[Task | None] = []
         self._body: Task | None = None
@@ -58,6 +61,13 @@ class Branches:
         """Note a task that the current one has created."""
         if self._body is not None:
             self._parents[task] = asyncio.current_task(task.get_loop())
+
+    def add_thread(self, call: Future[Any], *, in_own_executor: bool) -> None:
+        """Note a call that the current asyncio task has given to an executor."""
+        if in_own_executor:
+            self._in_own_executors.add(call)
+        self.threads[call] = asyncio.current_task()
+        call.add_done_callback(self.threads.pop)
 
     def has_others(self) -> bool:
         """Return whether an asyncio task of the run is unfinished, apart from the current one and its ancestors."""
@@ -105,11 +115,9 @@ class Branches:
         if error is not None:
             if not _is_suspension(error):
                 self._warn_of_survivors()
-            threads = [one for one, task in self.threads.copy().items() if self._has_ended(task)]
-            if threads and TimeoutError in {type(error), type(error.__context__)}:  # It has chosen not to wait.
-                _log.warning("a thread continues after its run has timed out, and may overlap a retry")
-            else:
-                self.awaited_threads = threads
+            self.left_threads = [one for one, task in self.threads.copy().items() if self._has_ended(task)]
+            if TimeoutError not in {type(error), type(error.__context__)}:  # Otherwise it has chosen not to wait.
+                self.awaited_threads = [one for one in self.left_threads if one not in self._in_own_executors]
         self._body = None
         self._parents.clear()
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.errors import BotOverstayedError, RunCancelledError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from concurrent.futures import Future
 
     from outbox_core.common.system import Clock
 
@@ -22,8 +23,12 @@ class Cancellation:
 
     def __init__(self) -> None:
         self.is_set = False
+        self.is_too_late = False
+        """Whether the task's function has ended. The run is then not interrupted while it reports that ending."""
         self.interrupts: list[Callable[[], object]] = []
         """The functions that `cancel` calls to cancel the run's coroutines."""
+        self.left_threads: list[Future[Any]] = []
+        """The calls in threads that may have outlived the run's coroutines."""
         self.end_process: Callable[[], None] = lambda: None
         """Exits the process if the run has one to itself, and otherwise does nothing."""
 

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.django_threads import sharing_connections, task_connections
 from outbox_core.common.frames import free_locals
-from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.common.user_code import reraise_shutdown, stops_greenlet
+from outbox_core.engine.model.stored_queues import is_separate
 from outbox_core.engine.run.branches import Branches
 from outbox_core.engine.run.cancellation import Cancellation, current_cancellation
 from outbox_core.engine.run.event_loop import LOOP_THREAD, loop_threads, task_loop
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.common.system import SoftLimit
+    from outbox_core.engine.model.job import Job
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -54,6 +56,28 @@ def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
     thread = _TaskThread()
     with sharing_connections(thread):
         return _Run(thread).run(coroutine)
+
+
+def await_left_threads(job: Job, *, has_undo: bool = False) -> None:
+    """Wait for the threads that a run has left behind, if it was stopped or if other work must not overlap them.
+
+    Storing the outcome reports the stop, starts the undos, and frees the permit and the ordering key. Only the prefork
+    pool can end a thread, so in other pools the run lasts as long as a synchronous task would.
+    """
+    cancellation = job.cancellation
+    if not cancellation.left_threads:
+        return
+    threads = [one for one in cancellation.left_threads if not one.done()]
+    cancellation.left_threads = []
+    must_wait = cancellation.is_set or has_undo or job.effect.ordering_key or is_separate(job.effect.queue)
+    if threads and not must_wait:
+        _log.warning("a thread continues after its run has ended, and may overlap a retry")
+    while must_wait and not all(one.done() for one in threads):
+        try:
+            wait(threads, _THREAD_CHECK_S)
+        except BaseException as error:
+            if not stops_greenlet(error):  # That would end only this wait, and not the threads.
+                raise
 
 
 class _TaskThread(Executor):
@@ -141,7 +165,6 @@ class _Run:
         while threads := [one for one in self._branches.awaited_threads if not one.done()]:
             if time.monotonic() >= self._deadline + _THREAD_CHECK_S or self._cancellation.is_set:
                 self._cancellation.end_process()
-                _log.warning("a thread of this run is still running, and only the prefork pool could end it")
                 return
             wait(threads, _THREAD_CHECK_S)
 
@@ -175,6 +198,7 @@ class _Run:
                 except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop
                     self._ended.set_exception(error)
                 await self._branches.end(self._ended.exception())
+                self._cancellation.left_threads += self._branches.left_threads
         finally:
             for timer in timers:
                 timer.cancel()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -32,9 +32,26 @@ class _Threads(ThreadPoolExecutor):
         """Call a function in a thread, and record the call among the current run's branches."""
         future = super().submit(closing_connections, in_callers_schema(partial(function, *args, **kwargs)))
         if (branches := current_branches.get()) is not None:
-            branches.threads[future] = asyncio.current_task()
-            future.add_done_callback(branches.threads.pop)
+            branches.add_thread(future, in_own_executor=False)
         return future
+
+
+class _OwnExecutor(Executor):
+    """An executor that the application has passed to `run_in_executor`."""
+
+    def __init__(self, executor: Executor) -> None:
+        self._executor = executor
+
+    def submit(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
+        """Pass a call on, and record it among the current run's branches."""
+        future = self._executor.submit(function, *args, **kwargs)
+        if (branches := current_branches.get()) is not None and future not in branches.threads:
+            branches.add_thread(future, in_own_executor=True)
+        return future
+
+
+def _run_in_executor(original: Callable[..., _T], executor: Executor | None, func: object, *args: object) -> _T:
+    return original(executor and _OwnExecutor(executor), func, *args)
 
 
 def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401 - as asyncio
@@ -87,6 +104,7 @@ def _start_loop() -> asyncio.AbstractEventLoop:
     loop = Context().run(asyncio.new_event_loop)  # It would keep the current run's context for ever.
     loop.set_default_executor(loop_threads.get())
     loop.set_task_factory(_create_task)
+    vars(loop)["run_in_executor"] = partial(_run_in_executor, loop.run_in_executor)
     try:
         OutboxThread(target=_run_loop, args=(loop,), name=LOOP_THREAD, daemon=True).start()
     except RuntimeError:

@@ -16,6 +16,7 @@ from outbox_core.engine.extending import Accepting
 from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.job import Job, Result
 from outbox_core.engine.model.outcomes import Failed, Hung, PassedOver, Postponed, Refused, Rerouted
+from outbox_core.engine.run.coroutines import await_left_threads
 from outbox_core.engine.run.revocations import apply_revocations, jobs_to_check
 from outbox_core.engine.run.running import contended
 from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError
@@ -144,11 +145,14 @@ def run_effect(stores: EngineTenants, runtime: EngineRuntime, job: Job) -> Resul
     """
     kind = runtime.kind(job.effect)
     with job.log_context():
-        if kind.is_batch(runtime, job):
-            _record(runtime, job.members, partial(kind.run_batch, stores, runtime, job.members))
-            job.result.others = [other.result for other in job.others]
-        else:
-            _record(runtime, [job], lambda: [kind.run(stores, runtime, job)])
+        try:
+            if kind.is_batch(runtime, job):
+                _record(runtime, job.members, partial(kind.run_batch, stores, runtime, job.members))
+                job.result.others = [other.result for other in job.others]
+            else:
+                _record(runtime, [job], lambda: [kind.run(stores, runtime, job)])
+        finally:
+            await_left_threads(job)
     for member in job.members:
         if member.errors:  # Failure handlers and error trackers have seen their local variables by now.
             free_locals(member.errors)

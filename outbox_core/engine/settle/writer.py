@@ -20,16 +20,13 @@ from outbox_core.engine.model.flow import LAUNCH_KEYS
 from outbox_core.engine.model.hints import hint_due, hint_queue, hint_tasks, hint_unblock, unblock
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
-from outbox_core.engine.model.stored_queues import broker_queue, is_separate
+from outbox_core.engine.model.stored_queues import is_separate
 from outbox_core.engine.settle.combined import CombinedCommit, Committed, StartReading
 from outbox_core.engine.settle.refusals import REFUSALS, cause_of, fail_refused
 from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
 from outbox_core.engine.store.protocols import Marked
 from outbox_core.engine.workflows.chords import ChordState, ending_call, with_deferred_checks
-from outbox_core.engine.workflows.ending import (
-    follow_ons_of_revoked,
-    storing_revoked,
-)
+from outbox_core.engine.workflows.ending import follow_ons_of_revoked
 from outbox_core.engine.workflows.undos import Undoing
 from outbox_core.engine.workflows.unread import log_unread
 from outbox_core.errors import ClaimLostError, InvalidInputError, OutboxError, TransientError, UnstorableRowError
@@ -275,32 +272,33 @@ def _claims(finished: Sequence[Finished]) -> Claims:
 def settle_with(
     effects: EffectWriter, runtime: EngineRuntime, transaction: Transaction, finished: Sequence[Finished]
 ) -> list[NewTask]:
-    """Write outcomes in a transaction, and return the calls to store with them. Raises ClaimLostError."""
+    """Write outcomes in a transaction, and return the calls to store with them. Raises ClaimLostError.
+
+    This write decides how a task ends if a stop has raced with its run. A run that has reached its own end keeps it.
+    """
     marked = effects.settle_in(transaction, _claims(finished)) if finished else Marked()
-    ended = [one for one in finished if one.settlement.is_unsuccessful_end]
-    task_ids = [one.job.effect.task_id for one in ended if one.job.effect.effect_id in marked.with_undo]
-    with_undo = {task.effect_id: task for task in effects.relatives(task_ids, transaction)} if task_ids else {}
+    task_ids = [one.job.effect.task_id for one in finished if _depends_on_document(one, marked)]
+    stored = {task.effect_id: task for task in effects.relatives(task_ids, transaction)} if task_ids else {}
     undoing = Undoing(effects, runtime.entropy, transaction)
     calls: list[NewTask] = []
     for one in finished:
         effect = one.job.effect
-        own = _calls_of_revoked(runtime, one) if effect.effect_id in marked.revoked else one.follow_ons
-        if task := with_undo.get(effect.effect_id):
+        task = stored.get(effect.effect_id)
+        own = one.follow_ons
+        has_beaten_deadline = task is not None and task.is_overdue and one.settlement.is_end
+        if effect.effect_id in marked.revoked and not has_beaten_deadline:
+            own = follow_ons_of_revoked(runtime.entropy, effect, one.settlement, own)
+        if task is not None:
             own = undoing.start_if_due(task, effect.queue, own, has_failed_itself=one.settlement.is_of_task)
         calls += own
     return calls
 
 
-def _calls_of_revoked(runtime: EngineRuntime, finished: Finished) -> Sequence[NewTask]:
-    """Return the calls to store with the outcome of a revoked task, which may have finished its run all the same."""
+def _depends_on_document(finished: Finished, marked: Marked) -> bool:
+    """Return whether a task may have to be undone, or may have been stopped only by its deadline."""
     effect = finished.job.effect
-    if finished.settlement.outcome == DropReason.REVOKED:
-        return finished.follow_ons
-    calls = follow_ons_of_revoked(runtime.entropy, effect, finished.follow_ons)
-    if finished.settlement.replaced_by:
-        tasks = [[effect.task_id, effect.name, ""]]
-        calls.append(storing_revoked(runtime.entropy, effect.tenant_id, broker_queue(effect.queue), tasks))
-    return calls
+    may_be_overdue = effect.effect_id in marked.revoked and bool(effect.call and effect.call.deadline_at)
+    return may_be_overdue or (effect.effect_id in marked.with_undo and finished.settlement.is_unsuccessful_end)
 
 
 def frees_permit(runtime: EngineRuntime, job: Job) -> bool:

@@ -15,7 +15,7 @@ from outbox_core.engine.keys.named_mongo import NamedCalls
 from outbox_core.engine.keys.ordering_mongo import Ordering
 from outbox_core.engine.keys.staged_mongo import StagedCalls
 from outbox_core.engine.limits.limiters_mongo import MongoLimiters
-from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS, inherited_deadline
+from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS, OVERDUE, inherited_deadline
 from outbox_core.engine.model.effect import Effect, Enqueued, Holder
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
@@ -149,7 +149,7 @@ class MongoEffectStore(
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
         fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
         fields += ["bot_id", "origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS]
-        fields += [TAGS, *STREAM_FIELDS]
+        fields += [OVERDUE, TAGS, *STREAM_FIELDS]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:

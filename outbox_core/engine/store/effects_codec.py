@@ -14,12 +14,13 @@ from outbox_core.engine.keys.named import NAMED
 from outbox_core.engine.keys.named_codec import lacks_keys, named_fields
 from outbox_core.engine.keys.unique_codec import key_fields
 from outbox_core.engine.limits.charges import charge_fields, read_charges
-from outbox_core.engine.model.deadlines import DEADLINE_AT
+from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS
 from outbox_core.engine.model.effect import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
 from outbox_core.engine.model.matches import call_id_of
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import unlimited_queue
 from outbox_core.engine.workflows.chords import stored_members
 from outbox_core.engine.workflows.steps_codec import decode_workflow
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from outbox_core.engine.model.effect import NewEffect, NewTask
-    from outbox_core.engine.model.stored import StoredEffect
 
 EFFECTS = "trigger_effects"
 RUNS = "runs"
@@ -123,6 +123,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
             call = replace(call, is_named=True, lacks_keys=lacks_keys(document))
         if isinstance(document.get(DEADLINE_AT), datetime):
             call = replace(call, deadline_at=document[DEADLINE_AT])
+        if (place is not None or DEADLINE_MS in document) and StoredEffect(document).has_followers:
+            call = replace(call, has_followers=True)
 
     fields["call"] = call
     fields["owner"] = owner

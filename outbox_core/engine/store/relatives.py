@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import split_key, task_key
 from outbox_core.common.tags import TAGS
 from outbox_core.engine.model import states
+from outbox_core.engine.model.deadlines import OVERDUE
 from outbox_core.engine.model.effect import Revoked
 from outbox_core.engine.model.flow import BULK_UNDO_RANK
 from outbox_core.engine.model.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
@@ -50,6 +51,7 @@ _FIELDS = [
     "created_at",
     "revoked",
     "terminated",
+    OVERDUE,
     "members",
     "place",
     "steps",
@@ -169,10 +171,11 @@ class RelativeWrites(EffectCollections):
         return {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants}
 
 
-def stop_marks(*, terminate: bool, without_undo: bool) -> list[dict[str, Any]]:
-    """Return the stages of an update that record how a task was stopped. A plain stop needs none."""
+def stop_marks(*, terminate: bool, without_undo: bool, at_deadline: bool = False) -> list[dict[str, Any]]:
+    """Return the stages of an update that record how a task was stopped."""
     marks = {"terminated": terminate, "without_undo": without_undo}
-    return [{"$set": {name: True}} for name, is_set in marks.items() if is_set]
+    overdue = {"$cond": ["$revoked", f"${OVERDUE}", True]} if at_deadline else "$$REMOVE"
+    return [{"$set": {OVERDUE: overdue, **{name: True for name, is_set in marks.items() if is_set}}}]
 
 
 def _is_open(row: StoredEffect) -> bool:

@@ -13,7 +13,7 @@ from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS, SHOR
 from outbox_core.engine.limits.charges import charge_update
 from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.model.chunks import chunk_ids
-from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS
+from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS, OVERDUE
 from outbox_core.engine.model.effect import RESTORED, TASK
 from outbox_core.engine.model.outcomes import DoneAfter, DropReason
 from outbox_core.engine.model.states import (
@@ -237,7 +237,7 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
-        fields["terminated"] = "$$REMOVE"
+        fields |= {"terminated": "$$REMOVE", OVERDUE: "$$REMOVE"}
         fields |= {"in_transaction": "$$REMOVE", "refusals": "$$REMOVE", "without_undo": "$$REMOVE"}
         fields[UNDO_CHECKED] = "$$REMOVE"
     if edge is REPLAY and values.failed_steps:

@@ -57,7 +57,9 @@ class Part:
     """Why the member failed, if there is no `value`."""
     root_id: str = ""
     late_value: str = ""
-    """The encoded result of a member that counts as failed, because it was revoked before it finished."""
+    """The encoded result of a member that counts as failed, because it was revoked while it ran."""
+    is_for_caller: bool = field(default=False, compare=False)
+    """Whether the chord is that of a `step.call`, so that its end calls no further task. It is not stored."""
     caller_id: str = field(default="", compare=False)
     """The task whose `step.call` has only this member, if `value` can be the step's value. It is not stored."""
 

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 
 CHECK = "outbox.chord_check"
 END = "outbox.chord_end"
+RESUME = "outbox.resume"
+"""The body of the chord of a `step.call`. No task has this name: the chord's end gives the result to the caller."""
 
 _CHECK_DELAY = timedelta(seconds=5)
 """How long a stored check waits after a member's success, so that the member's worker can make the check first."""

@@ -16,8 +16,8 @@ from outbox_core.engine.model.effect import NewTask, Origin
 from outbox_core.engine.model.outcomes import RAISED, DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
-from outbox_core.engine.workflows.chord_writes import ChordMember, ChordStarted, MemberAdded, Part
-from outbox_core.engine.workflows.chords import END, check_call, failed_parts
+from outbox_core.engine.workflows.chord_writes import ChordStarted, MemberAdded, Part
+from outbox_core.engine.workflows.chords import END, failed_parts
 from outbox_core.engine.workflows.steps import plain_message
 
 if TYPE_CHECKING:
@@ -37,7 +37,13 @@ WRITE_RESULT = "outbox.write_result"
 FORGET_RESULTS = "outbox.forget_results"
 
 STOPPED_TASK = "#"
-"""Precedes the id of the stopped task in the arguments of REVOKE_CHILDREN. Release 0.6.0 skips it as invalid."""
+"""Precedes the id of the stopped task in the arguments of REVOKE_CHILDREN and STORE_REVOKED.
+
+Releases that do not know it skip such an entry.
+"""
+
+REVOKED_TOO_LATE = "it has succeeded, but was revoked, so nothing follows it"
+"""The reason for which such a member of a chord counts as failed."""
 
 REFUSED_OUTCOME = "the outcome cannot be stored"
 """The beginning of the error message of a task whose outcome MongoDB can never accept."""
@@ -55,17 +61,17 @@ def calls_after_outcome(
     """Return the calls to store with the outcome of a task that failed, was revoked, expired or raised Ignore.
 
     They fail the chord members for which `follow_ons`, the calls that the run has produced, have no report. Depending
-    on the outcome, they also end the replaced tasks that the task continues, and revoke the tasks that it waits for.
+    on the outcome, they also end the replaced tasks that the task continues and the tasks that were to follow it, and
+    revoke the tasks that it waits for.
     """
     call = effect.call
-    if call is None or not (call.members or call.workflow or call.continues):
+    if call is None or not (call.members or call.workflow or call.continues or call.has_followers):
         return []
     if settled.edge.target is not State.FAILED and settled.outcome not in {*_WITHOUT_PART, RAISED}:
         return []
-    parts = [task.chord_write for task in follow_ons if isinstance(task.chord_write, Part)]
-    reported = {(part.chord_id, part.task_id) for part in parts}
-    members = [member for member in call.members if member not in reported]
-    calls = failed_parts(entropy, effect.tenant_id, effect.queue, members, settled.error or settled.outcome)
+    calls = _missing_parts(entropy, effect, follow_ons, settled.error or settled.outcome)
+    if call.has_followers and settled.outcome in {DropReason.REVOKED, DropReason.EXPIRED}:
+        calls.append(ending_followers(entropy, effect.tenant_id, effect.queue, effect.task_id))
     if settled.outcome in _WITHOUT_PART:
         calls += _own_call(END_REPLACED, entropy, effect.tenant_id, effect.queue, call.continues)
     if settled.outcome == RAISED:
@@ -76,6 +82,14 @@ def calls_after_outcome(
         ]
         calls += revoking(entropy, effect.tenant_id, effect.queue, children, like=effect.task_id)
     return calls
+
+
+def _missing_parts(entropy: Entropy, effect: Effect, follow_ons: Sequence[NewTask], reason: str) -> list[NewTask]:
+    """Return the calls that fail those of a task's chord members for which `follow_ons` have no report."""
+    parts = [task.chord_write for task in follow_ons if isinstance(task.chord_write, Part)]
+    reported = {(part.chord_id, part.task_id) for part in parts}
+    members = [member for member in (effect.call.members if effect.call else ()) if member not in reported]
+    return failed_parts(entropy, effect.tenant_id, effect.queue, members, reason)
 
 
 def failing_after_run(entropy: Entropy, effect: Effect, error: str) -> list[NewTask]:
@@ -108,23 +122,41 @@ def _failing_body(entropy: Entropy, end: Effect, message: str, error: str) -> li
     return [NewTask(tenant_id=end.tenant_id, task_id=entropy.token(), bot_id=END, message=failing, queue=end.queue)]
 
 
-def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence[NewTask]) -> list[NewTask]:
+def follow_ons_of_revoked(
+    entropy: Entropy, effect: Effect, settled: Settlement, follow_ons: Sequence[NewTask]
+) -> list[NewTask]:
     """Return the calls to store instead of `follow_ons`, for a task that was revoked but has finished its run.
 
-    Nothing may continue the task. Its chord members are reported as failed, and the calls that were to follow it are
-    stored as revoked. Its result is kept with that report, for the undo of a task that has called it.
+    The run's outcome stands, and a caller gets that result or error. But nothing may continue the task, so the calls
+    that were to follow it are stored as revoked, and a chord that has a body fails.
     """
-    results = dict.fromkeys(effect.call.members if effect.call else (), "")
-    calls = []
-    for task in follow_ons:
-        if isinstance(task.chord_write, Part) and task.chord_write.succeeded:
-            results[ChordMember(task.chord_write.chord_id, task.chord_write.task_id)] = task.chord_write.value
-        elif not isinstance(task.chord_write, MemberAdded):
-            is_own = task.chord_write is not None or task.bot_id in _REPORTING
-            calls.append(task if is_own else replace(task, revoked=True, unique=None))
-    reason = DropReason.REVOKED.value
-    parts = [Part(*member, succeeded=False, reason=reason, late_value=value) for member, value in results.items()]
-    return [*calls, *(check_call(entropy, effect.tenant_id, effect.queue, part) for part in parts)]
+    if settled.outcome == DropReason.REVOKED:
+        return list(follow_ons)
+    calls = [_after_revoked(task) for task in follow_ons if not isinstance(task.chord_write, MemberAdded)]
+    if settled.edge.target is State.DONE:
+        calls += _missing_parts(entropy, effect, calls, DropReason.REVOKED.value)
+    if settled.replaced_by:  # The fenced write has ended it as revoked, and no worker will drop it.
+        queue = broker_queue(effect.queue)
+        calls.append(storing_revoked(entropy, effect.tenant_id, queue, [[effect.task_id, effect.name, ""]]))
+        calls.append(ending_followers(entropy, effect.tenant_id, queue, effect.task_id))
+    return calls
+
+
+def _after_revoked(task: NewTask) -> NewTask:
+    write = task.chord_write
+    if isinstance(write, Part) and not write.is_for_caller:
+        return as_late_result(task, REVOKED_TOO_LATE)
+    is_own = write is not None or task.bot_id in _REPORTING
+    return task if is_own else replace(task, revoked=True, unique=None)
+
+
+def as_late_result(task: NewTask, reason: str) -> NewTask:
+    """Turn a call that reports a member's success into one that fails it. The result is kept for a caller's undo."""
+    part = task.chord_write
+    if not (isinstance(part, Part) and part.succeeded):
+        return task
+    failed = Part(part.chord_id, part.task_id, succeeded=False, reason=reason, late_value=part.value)
+    return replace(task, chord_write=failed)
 
 
 def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: str, reason: str) -> list[NewTask]:
@@ -148,6 +180,11 @@ def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequenc
     """
     message = plain_message(*tasks)
     return NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=STORE_REVOKED, message=message, queue=queue)
+
+
+def ending_followers(entropy: Entropy, tenant_id: str, queue: str, task_id: str) -> NewTask:
+    """Return the call that revokes the results after a stopped task, and calls its error links if it is overdue."""
+    return storing_revoked(entropy, tenant_id, broker_queue(queue), [[STOPPED_TASK + task_id, "", None]])
 
 
 def replacing_ids(task_id: str, follow_ons: Sequence[NewTask]) -> tuple[str, ...]:

@@ -20,6 +20,7 @@ from outbox_core.engine.model.stored_queues import broker_queue, large_queue
 from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.workflows.ending import (
     calls_after_operator,
+    ending_followers,
     revoking,
     storing_revoked,
 )
@@ -243,6 +244,11 @@ class TaskChanger:
         ended = [row for row in rows if not cancelled.isdisjoint({row.effect_id, row.call_key})]
         for queue, results in _results_by_queue(ended, workers).items():
             stopped.calls.append(storing_revoked(entropy, tenant.tenant_id, queue, results))
+        for row in ended:
+            if row.has_followers:
+                stopped.calls.append(
+                    ending_followers(entropy, row.tenant_id, consumed_queue(row, workers), row.task_id)
+                )
         if stopped.calls:
             effects.enqueue(stopped.calls, transaction)
         return stopped

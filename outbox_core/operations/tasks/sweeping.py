@@ -84,7 +84,8 @@ def _terminate(store: Store, runtime: Runtime, now: datetime, tenant: TenantStor
         tasks = tenant.effects.stored(effect_ids, opened.transaction).values()
         late = [task for task in tasks if task.deadline_at is not None and task.deadline_at <= now]
         if unfinished := [task for task in late if task.is_unfinished or task.is_continued]:
-            TaskChanger(store, runtime, TaskAction.TERMINATE, request).cancel_in(opened, tenant, unfinished)
+            changer = TaskChanger(store, runtime, TaskAction.TERMINATE, replace(request, at_deadline=True))
+            changer.cancel_in(opened, tenant, unfinished)
         cancel_failed(tenant, runtime, late, replace(request, terminate=True), opened)
         opened.commit()
     store.maintenance.forget_deadlines(tenant.tenant_id, effect_ids, now)

@@ -21,7 +21,7 @@ from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.stored_queues import broker_queue, large_queue, moved_queue
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.engine.workflows.chord_writes import ChordStarted, MemberAdded, Part
-from outbox_core.engine.workflows.chords import check_call, task_ids
+from outbox_core.engine.workflows.chords import RESUME, check_call, task_ids
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.awaiting import replies_by_message
 from outbox_core.tasks.canvas.placing import place_of_chord
@@ -242,6 +242,7 @@ class DurableBackend(FailureHooks):
             raise EncodeError(str(error)) from error  # Celery's tracer then fails the task.
         caller_id = "" if chunks or is_large(value) else _caller_id(request.chord, result)
         part = Part(mark.chord_id, request.id, True, value, root_id=request.root_id or request.id, caller_id=caller_id)
+        part = replace(part, is_for_caller=request.chord["task"] == RESUME)
         return replace(self._call(mark, part, inherited_headers(request)), chunks=chunks)
 
     def fail_members(self, signatures: Any, error: BaseException) -> bool:

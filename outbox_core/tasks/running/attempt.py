@@ -37,7 +37,7 @@ from outbox_core.engine.model.outcomes import (
     overdue_text,
 )
 from outbox_core.engine.run.cancellation import StopCheck
-from outbox_core.engine.run.coroutines import current_body
+from outbox_core.engine.run.coroutines import await_left_threads, current_body
 from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.errors import (
     BotOverstayedError,
@@ -259,14 +259,19 @@ class Attempt:
                 self._follow_ons.report_late_result(self._result)
             raise
         finally:
-            self._state.body_ended = True
             running_attempts.discard(self)
+            await_left_threads(self.run.job, has_undo=self._steps.log is not None and self._steps.log.has_undo)
+            self._end_body()
         if isinstance(self._outcome, Suspended):
             raise Ignore(f"waiting for {self._outcome.wait.target or 'a worker'}")
         if self._state.is_replacing:
             raise Ignore("Replaced by new task")
         self.task.request.errbacks = None  # The tracer would call them if it could not encode the result.
         return self._result
+
+    def _end_body(self) -> None:
+        self._state.body_ended = True
+        self.run.job.cancellation.is_too_late = not self.is_batched  # A batch's run may call the function again.
 
     @contextmanager
     def postponing(self) -> Iterator[None]:
@@ -390,7 +395,7 @@ class Attempt:
                     raise Retry
                 if self._check.has_seen_revocation and not self._state.is_replacing:
                     raise Ignore("revoked")  # noqa: TRY301 - it rolls back a transaction, and the tracer stores nothing
-                self._state.body_ended = True
+                self._end_body()
                 if not self._state.is_replacing:
                     self._follow_ons.call_links(self._result)
         except Ignore:

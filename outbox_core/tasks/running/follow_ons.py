@@ -30,7 +30,7 @@ from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.engine.workflows.chord_writes import ChordKept
 from outbox_core.engine.workflows.chords import check_call
-from outbox_core.engine.workflows.ending import continuing, follow_ons_of_revoked, replacing_ids
+from outbox_core.engine.workflows.ending import as_late_result, continuing, replacing_ids
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.canvas.batches import in_batches
@@ -166,7 +166,7 @@ class FollowOns:
             return
         with suppress(InvalidInputError), self.following():  # A result that cannot be stored is left out.
             self._task.backend.on_chord_part_return(request, states.SUCCESS, result)
-        run.follow_ons[:] = follow_ons_of_revoked(run.entropy, run.effect, run.follow_ons)
+        run.follow_ons[:] = [as_late_result(call, DropReason.REVOKED.value) for call in run.follow_ons]
 
     def success(self) -> Outcome:
         """Return the outcome of a body that has succeeded. Its calls continue the tasks that were replaced."""

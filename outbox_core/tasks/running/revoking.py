@@ -26,7 +26,6 @@ from outbox_core.tasks.sending.notices import announce_revoked
 from outbox_core.tasks.sending.postponed import limited_waits
 from outbox_core.tasks.steps.outside import should_revoke
 from outbox_core.tasks.task import is_in_memory
-from outbox_core.tasks.waits import NotTakenError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -39,7 +38,7 @@ class DurableControl(Control):
     """The `app.control` of an app with an outbox."""
 
     def revoke(self, task_id: Any, destination: Any = None, terminate: bool = False, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002 - Celery's signature
-        """Mark durable tasks as revoked, and tell the workers. Only other tasks and terminating need the broker.
+        """Mark durable tasks as revoked, and tell the workers. Only other tasks and signals need the broker.
 
         A termination is stored too, because a worker that is shutting down or reconnecting misses the broadcast.
         """
@@ -47,7 +46,8 @@ class DurableControl(Control):
             return None
         if is_in_memory(self.app):
             return super().revoke(task_id, destination, terminate, *args, **kwargs)
-        ends_run = terminate and not destination and _ends_a_run(args[0] if args else kwargs.get("signal"))
+        signal = args[0] if args else kwargs.get("signal")
+        ends_run = terminate and not destination and _ends_a_run(signal)
         task_ids = list(maybe_list(task_id) or ())
         outbox = self.app.outbox
         revoked: list[Revoked] = []
@@ -63,14 +63,15 @@ class DurableControl(Control):
                 ordinary = set(map(str, task_ids)) - {task.task_id for task in revoked}
                 terminates = terminate and any(task.claimed for task in revoked)
                 needs_broker = ordinary or kwargs.get("reply") or (terminates and not ends_run)
-                broadcast = needs_broker or terminates
                 replies = None
-                # As in Celery, a slow broker is waited for. If it is not needed, a worker reads the stored termination.
-                with without_budget() if needs_broker else suppress(NotTakenError):
-                    replies = super().revoke(task_id, destination, terminate, *args, **kwargs) if broadcast else None
+                if needs_broker:
+                    with without_budget():  # As in Celery, a slow broker is waited for.
+                        replies = super().revoke(task_id, destination, terminate, *args, **kwargs)
             self._store_results([task for task in revoked if not (task.claimed or task.failed)])
-            if revoked and not broadcast:
-                announce_revoked(self.app, [task.task_id for task in revoked], destination)
+            if revoked and not needs_broker:
+                # Celery's own command would store REVOKED for a running task, which may still succeed.
+                how = {"terminate": True, "signal": signal} if terminates else {}
+                announce_revoked(self.app, [task.task_id for task in revoked], destination, **how)
         return replies
 
     def broadcast(self, command: str, *args: Any, **options: Any) -> Any:

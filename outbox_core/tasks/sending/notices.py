@@ -81,10 +81,11 @@ def _sent_event(task: Any, call: NewTask, args: Any, kwargs: Any) -> dict[str, A
     }
 
 
-def announce_revoked(app: Any, task_ids: Sequence[str], destination: Any) -> None:
+def announce_revoked(app: Any, task_ids: Sequence[str], destination: Any, **how: Any) -> None:
     """Add stored revocations to the workers' lists. `Control.broadcast` would wait for a broker that is down."""
     mailbox = app.control.mailbox
-    command = {"method": "revoke", "arguments": {"task_id": task_ids, STORED: True}, "destination": destination or None}
+    arguments = {"task_id": task_ids, STORED: True, **how}
+    command = {"method": "revoke", "arguments": arguments, "destination": destination or None}
     try:
         with _producer(app) as producer:
             exchange = mailbox.exchange

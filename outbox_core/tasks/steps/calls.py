@@ -19,7 +19,7 @@ from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.running import assigned
-from outbox_core.engine.workflows.chords import stored_members
+from outbox_core.engine.workflows.chords import RESUME, stored_members
 from outbox_core.engine.workflows.reruns import Rerun
 from outbox_core.engine.workflows.steps import require_room
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
@@ -43,9 +43,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import Caller, StoredStep, Workflow
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
-
-RESUME = "outbox.resume"
-"""The name of the chord's body. No task has it: the chord's end calls `end_call` instead."""
 
 _CANVASES = {"chain", "group", "chord"}
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")

@@ -111,16 +111,21 @@ class UndoingStepLog(StoredStepLog):
         with self._writing:
             with self._lock:
                 changes, self._unwritten = self._unwritten, {}
-                has_undo = any(undo.signature for undo in self._undos.values())
+                has_undo = self.has_undo
             if changes:
                 self._write_undos(changes, has_undo=has_undo)
 
     def _write_undos(self, changes: dict[int, Undo], *, has_undo: bool) -> None:
         self._patiently(partial(self.run.store.effects.record_undos, self.run.claim, changes, has_undo=has_undo))
 
+    @property
+    def has_undo(self) -> bool:
+        """Whether the task has an undo that it has not dropped."""
+        return any(undo.signature for undo in self._undos.values())
+
     def await_undone_steps(self) -> None:
         """Wait for the steps in progress if the task has undos, which must follow a thread that cannot be ended."""
-        if any(undo.signature for undo in self._undos.values()):
+        if self.has_undo:
             self.close()
 
     def record_caught(self) -> None:

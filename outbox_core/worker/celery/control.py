@@ -50,6 +50,10 @@ def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
     task_ids = maybe_list(options.get("task_id")) or ()
     if options.get(STORED):  # The worker that claims the call stores its result.
         worker_state.revoked.update(task_ids)
+        for request in map(worker_state.requests.get, task_ids if options.get("terminate") else ()):
+            if request is not None:
+                _logger.info("Terminating %s[%s], as requested", request.name, request.id)
+                request.terminate(state.consumer.pool, signal=options.get("signal"))
         return None
     if (service := getattr(state.consumer, "outbox_service", None)) and service.dispatcher:
         in_background("remote control", partial(_store_revocation, service.outbox, task_ids))

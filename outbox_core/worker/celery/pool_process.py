@@ -16,7 +16,7 @@ import billiard
 from billiard.common import EX_SOFTWARE, TERM_SIGNAL
 
 from outbox_core.common.django_threads import closing_connections
-from outbox_core.engine.run.cancellation import current_cancellation
+from outbox_core.engine.run.cancellation import Cancellation, current_cancellation
 from outbox_core.engine.run.jobs import run_effect
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import ConfigurationError, OutboxError, TransientError
@@ -176,10 +176,10 @@ class _SigtermGuard:
         else:
             self._received.add(number)
             terminate = self._received == {signal.SIGTERM, _CONFIRM} and not self._terminated
-        if terminate and callable(self._previous):
+        cancellation = current_cancellation.get() or Cancellation()
+        if terminate and callable(self._previous) and not cancellation.is_too_late:
             self._terminated = True  # A second call would end the process before the task has cleaned up.
-            if cancellation := current_cancellation.get():
-                cancellation.is_set = True  # For the task's other threads. The pool's handler interrupts this one.
+            cancellation.is_set = True  # For the task's other threads. The pool's handler interrupts this one.
             self._previous(signal.SIGTERM, frame)
 
 

@@ -26,11 +26,12 @@ from celery.worker.request import Request
 
 from outbox_core.common.redaction import hidden_values, redact_arguments, redact_text, redact_value
 from outbox_core.engine.model.job import Result
-from outbox_core.engine.model.outcomes import RAISED, Crashed, Dropped, DropReason
+from outbox_core.engine.model.outcomes import RAISED, Crashed, Dropped, DropReason, Postponed, Retried, Suspended
 from outbox_core.engine.model.states import DONE, DROP, SUSPEND, State
 from outbox_core.engine.run.cancellation import Cancellation
 from outbox_core.tasks.display import EMBEDDED
 from outbox_core.tasks.reprs import arguments_repr, exception_repr
+from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.serialization import without_object_ids
 from outbox_core.worker.celery.internals.pool import RequestHooks, accepting_process, set_time_limits
 from outbox_core.worker.celery.pool_process import Reply, confirm_sigterm, run_call, run_job
@@ -235,12 +236,16 @@ class OutboxRequest(RequestHooks):
 
     def _stop(self, grace_s: float) -> None:
         """In a pool that cannot end a run, cancel its coroutine, or leave it to notice `is_cancelled`."""
-        cancellation = getattr(self.work, "cancellation", None) or Cancellation()
         if self.feeder.has_limits:
-            cancellation.is_set = True
+            self.cancellation.is_set = True
             self.feeder.stopper.stop(self, grace_s)
         else:
-            cancellation.cancel()
+            self.cancellation.cancel()
+
+    @property
+    def cancellation(self) -> Cancellation:
+        """The flags that the run shares with this request, unless it is in another process."""
+        return getattr(self.work, "cancellation", None) or Cancellation()
 
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's signature
         """Send a task event through the worker's current connection, if it has one."""
@@ -310,13 +315,12 @@ class EffectRequest(OutboxRequest):
         """Give the dispatcher the result, and then call the hooks that a custom request class may override."""
         dispatcher = self.feeder.dispatcher
         job = self.work
-        if value is not None:
+        is_told_to_stop = self._revoking and self._started and self._settlement is None
+        if is_told_to_stop and (value is None or self._would_continue(value.result)):
+            self._end_as_terminated(error)
+        elif value is not None:
             self._settlement = dispatcher.finish(job, value.result) or self._settlement
             self._report(value)
-        elif self._revoking and self._started:
-            dispatcher.finish(job, Result(Dropped(DropReason.REVOKED), interrupted=True))
-            self.announce_terminated(self._signum)
-            self.on_failure(_exception_info(error or Terminated()))
         elif isinstance(error, TimeLimitExceeded):
             self._fail_at_time_limit(error)
         elif error is None or self._was_stopped(error):  # Without a value or an error, the run has refused to begin.
@@ -326,6 +330,19 @@ class EffectRequest(OutboxRequest):
             _logger.error("Task %s[%s] lost its process in attempt %d: %r", self.name, self.id, attempt, error)
             self._settlement = dispatcher.finish(job, Result(Crashed(f"{type(error).__name__}: {error}")))
             self.on_retry(_exception_info(error))
+
+    def _would_continue(self, result: Result) -> bool:
+        """Return whether a terminated run has asked for another, as a step in `finally` or a retry does."""
+        return isinstance(result.outcome, Suspended | Retried | Postponed) and not self.work.others
+
+    def _end_as_terminated(self, error: BaseException | None) -> None:
+        """Only this reports a termination, because a run that is told to stop can still succeed or fail by itself."""
+        self.feeder.dispatcher.finish(self.work, Result(Dropped(DropReason.REVOKED), interrupted=True))
+        if self.killed and not isinstance(self.task.backend, OutboxBackend):
+            with suppress(Exception):  # Each result backend has its own errors.
+                self.task.backend.forget(self.id)  # The run may have stored a success, which Celery would not replace.
+        self.announce_terminated(self._signum)
+        self.on_failure(_exception_info(error or Terminated()))
 
     def _fail_at_time_limit(self, error: TimeLimitExceeded) -> None:
         """If a hook raises, the run still uses an attempt."""
@@ -402,16 +419,12 @@ class EffectRequest(OutboxRequest):
         if self.ended:
             return
         number = platform_signals.signum(signal or TERM_SIGNAL)
-        if not self.feeder.has_limits:  # The run may finish nevertheless, so its end announces the termination.
-            self.stop_and_revoke()
-            return
-        if number in _TERM_SIGNALS:
+        if number in _TERM_SIGNALS or not self.feeder.has_limits:
             self.stop_and_revoke()
         else:
-            pool.terminate_job(self.worker_pid, number)
             self._revoking = True
             self._signum = number
-        self.announce_terminated(self._signum)
+            pool.terminate_job(self.worker_pid, number)
 
     def stop_and_revoke(self) -> None:
         """End the run, and revoke the task once it has ended. Any thread may call this."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.outcomes import DropReason
-from outbox_core.engine.workflows.chords import ChordState, end_task_id
+from outbox_core.engine.workflows.chords import RESUME, ChordState, end_task_id
 from outbox_core.operations.tasks.workflow.model import MAX_NODES, NOT_STORED
 from outbox_core.tasks.canvas.plans import endings, follow_ons, id_in, inside, listed, options_of, unfold
 from outbox_core.tasks.states import TaskState, task_state
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 LINK = "link"
 ERROR_LINK = "error link"
-_RESUME = "outbox.resume"
 _FAILED = (TaskState.FAILED, TaskState.RAISED)
 
 
@@ -213,7 +212,7 @@ class Graph:
             self.item(after).kind = "chord"
             for body in inside(signature, "body"):
                 after = self._add(body, after, group)
-        elif signature.get("task") == _RESUME:
+        elif signature.get("task") == RESUME:
             self.item(after).name = "step.call"
         else:
             after = self._add_one(signature, after, group, role, position).id

@@ -19,6 +19,7 @@ from outbox_core.admin.dead_letters import (
 from outbox_core.common.ids import join_key, require_own
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model import states
+from outbox_core.engine.model.deadlines import OVERDUE
 from outbox_core.engine.model.effect import (
     DEAD_EVENT,
     LAUNCH,
@@ -174,8 +175,9 @@ class Changes(EffectCollections):
         return self._audited(transaction, effect_ids, change)
 
     def terminate(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
-        only = {"kind": TASK, "$expr": {"$not": [{"$eq": ["$terminated_claim", "$claim_id"]}]}}
-        query = {"_id": {"$in": [effect_id]}, "tenant_id": self._tenant, "state": State.CLAIMED.value, **only}
+        is_new = {"$not": [{"$eq": ["$terminated_claim", "$claim_id"]}]}
+        only = {"kind": TASK, "$expr": is_new if request.at_deadline else {"$or": [is_new, f"${OVERDUE}"]}}
+        query = {"_id": {"$in": [effect_id]}, "tenant_id": self._tenant, "state": State.CLAIMED.value}
         change = AuditedChange(states.TERMINATE, AUDIT_TERMINATED, request, only=only)
         changed = bool(self._audited(transaction, [effect_id], change))
         for task in self._read(query, ["queue"], transaction) if changed else ():
@@ -221,7 +223,8 @@ class Changes(EffectCollections):
             return already_settled
         query = {**edge_filter(change.edge, self._tenant, ids_of(effects)), **change.only}
         update = edge_update(change.edge, change.transition_values())
-        update += stop_marks(terminate=change.request.terminate, without_undo=change.request.without_undo)
+        how = change.request
+        update += stop_marks(terminate=how.terminate, without_undo=how.without_undo, at_deadline=how.at_deadline)
         with translated():
             result = collection.update_many(query, update, hint=BY_ID, session=session)
         records = [

@@ -1,0 +1,75 @@
+"""Tasks for real workers whose endings race with a stop. Each waits for a file, so the test decides the order."""
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from celery import signals
+
+from outbox_core import install
+from tests.tasks.shop import note
+
+
+def hold(task, what, request=None):
+    """Note `what`, and block until the test creates a file of that name."""
+    note(task, what, request)
+    while not Path(task.app.conf.folder, what).exists():
+        time.sleep(0.02)
+    note(task, f"{what} ended", request)
+
+
+def register(app):
+    install(app, strict=True)
+    options = {"bind": True, "shared": False}
+
+    @app.task(name="tidy", **options)
+    def tidy(self):
+        try:
+            self.step.run("work", hold, self, "work")
+        finally:
+            self.step.run("tidy", note, self, "tidied")
+
+    @app.task(name="report", on_success=lambda self, *_: hold(self, "on_success"), **options)
+    def report(_self):
+        return "reported"
+
+    @app.task(name="charge", **options)
+    def charge(self):
+        hold(self, "charge")
+        return "receipt"
+
+    @app.task(name="release", **options)
+    def release(self):
+        note(self, "undo")
+
+    @app.task(name="rent", **options)
+    async def rent(self, how):
+        work = (hold, self, "rent", self.request)
+        await self.step.add_undo("rent", release.si())
+
+        async def in_thread():
+            executor = ThreadPoolExecutor(1) if how == "own executor" else None
+            thread = asyncio.get_running_loop().run_in_executor(executor, *work)
+            await asyncio.wait_for(thread, 0.5 if how == "timeout" else None)
+
+        await self.step.run("rent", in_thread)
+
+    @app.task(name="sync", ignore_result=True, **options)
+    def sync(self, page):
+        note(self, "page")
+        self.apply_async((page + 1,), tags={"page": page})
+
+
+def record_revoked():
+    def revoked(sender, request, terminated, **_):
+        note(sender, f"revoked, terminated={terminated}", request)
+
+    signals.task_revoked.connect(revoked, weak=False)
+
+
+def prepared(shop):
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write("from tests.tasks import stopped\nstopped.register(app)\nstopped.record_revoked()\n")
+    register(shop.app)
+    return shop
