@@ -11,6 +11,7 @@ from outbox_core.common.system import SystemClock
 from outbox_core.engine.store import revocations
 from outbox_core.stores.mongo.errors import LOCK_TIMEOUT
 from outbox_core.stores.mongo.schema_changes import INSIST_S
+from outbox_core.stores.mongo.transactions import transacted
 from tests.cluster.failpoints import failing
 
 pytestmark = pytest.mark.promise("O18")
@@ -39,7 +40,19 @@ def refuse_for(mongo_harness, monkeypatch):
         yield refuse
 
 
+def in_short_transaction(echo):
+    """Write as the commands for consumers do."""
+    outbox = echo.app.outbox
+    runtime = outbox.runtime
+
+    def write(opened):
+        return opened.database["notes"].insert_one({}, session=opened.session)
+
+    return transacted(outbox.tenant("default").transactions, runtime.clock, runtime.entropy, runtime.limits, write)
+
+
 CALLS = {
+    "short": in_short_transaction,
     "unique": lambda echo: echo.apply_async(unique_key="key"),
     "chord": lambda echo: chord([echo.s(), echo.s()])(echo.s()),
     "transaction": lambda echo: echo.app.outbox.run_in_transaction("default", lambda _: echo.delay()),

@@ -71,6 +71,7 @@ READS = frozenset(
         "maintenance.past_deadline",
         "maintenance.missed_undos",
         "transactions.begin_async",
+        "transactions.is_conflict",
         "transactions.relay_session",
         "maintenance.tenants_to_unblock",
         "limiters.read",

@@ -678,6 +678,7 @@ ATTACKS: dict[str, Attack] = {
     "tenant_data.delete_counters": (lambda acme, _: _in_transaction(acme, acme.tenant_data.delete_counters), None),
     "transactions.begin": (lambda acme, _: _in_transaction(acme, lambda _: acme.cards.standing(["c1"])), frozenset()),
     "transactions.relay_session": (lambda acme, _: bool(acme.transactions.relay_session()), True),
+    "transactions.is_conflict": (lambda acme, _: acme.transactions.is_conflict(ValueError()), False),
     "transactions.begin_async": (
         lambda acme, _: _raises(InvalidInputError, lambda: _begin_async(acme, object())),
         True,
