@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.common.private_names import Library, Uses
-    from outbox_core.settings import Settings
 
 
 class LibraryProblem(NamedTuple):
@@ -61,9 +60,9 @@ def require_libraries(*packages: str) -> None:
         raise ConfigurationError("; ".join(problem))
 
 
-def refuse_to_start(problem: LibraryProblem, settings: Settings) -> None:
-    """Raise ConfigurationError, or only log the problem if the operator has chosen to start regardless."""
-    if settings.library_check != "warn":
+def refuse_to_start(problem: LibraryProblem, library_check: str) -> None:
+    """Raise ConfigurationError, or only log the problem if the setting `library_check` is "warn"."""
+    if library_check != "warn":
         raise ConfigurationError(f"{problem.text}; {problem.fix}; to start regardless, set OUTBOX_LIBRARY_CHECK=warn")
     logging.getLogger("tasks.worker").warning("%s; %s", *problem)
 

@@ -58,7 +58,7 @@ _LINK = """<li class="nav-item"><a
 def add_tab(application: Any) -> None:
     """Serve the tab under Flower's URL prefix. Raises ConfigurationError if a library lacks what the outbox needs."""
     if problem := library_problem():
-        refuse_to_start(problem, application.capp.outbox_installation.settings)
+        refuse_to_start(problem, application.capp.outbox_installation.settings.library_check)
     prefix = application.options.url_prefix
     rules = [url(f"/outbox{path}/?", handler) for path, handler in _ROUTES.items()]
     application.add_handlers(".*", [rewrite_handler(rule, prefix) if prefix else rule for rule in rules])

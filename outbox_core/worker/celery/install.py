@@ -345,7 +345,7 @@ class Installation:
         if conflict := client_conflict(self.app):
             raise ConfigurationError("; ".join(conflict))
         if problem := self.library_problem():
-            refuse_to_start(problem, self.settings)
+            refuse_to_start(problem, self.settings.library_check)
 
     def _on_worker_init(self, worker: Any) -> None:
         from outbox_core.worker.celery.forking import free_locks_after_fork
