@@ -119,7 +119,7 @@ class PoolProcesses:
     """
 
     def __init__(self) -> None:
-        self._registered, self.registrations = socket.socketpair(type=socket.SOCK_DGRAM)
+        self._registered, self.registrations = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         """A process sends its id and one end of a connection through `registrations`."""
         self._registered.setblocking(False)
         self.registrations.settimeout(None)
