@@ -16,10 +16,9 @@ from traceback import walk_stack
 from typing import TYPE_CHECKING
 
 from billiard.common import REMAP_SIGTERM
-from celery.worker import state
 
 from outbox_core.engine.run.cancellation import current_cancellation
-from outbox_core.worker.celery.internals.consumer import wrap_cold_shutdown
+from outbox_core.worker.celery.internals.consumer import request_termination, wrap_cold_shutdown
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -95,7 +94,7 @@ class ColdShutdown:
             self._skips_cancel = False
             return
         if self._feeder.is_solo:  # Before Celery 5.7, the worker would continue after an exception in the handler.
-            state.should_terminate = True
+            request_termination()
         cancel()
         if self._is_in_solo_run():
             raise SystemExit

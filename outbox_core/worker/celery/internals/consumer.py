@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import kombu.utils.functional
 from celery import bootsteps
+from celery.worker import state
 from celery.worker.consumer import Connection, Control, Events, Gossip, Heart, Mingle, Tasks
 from celery.worker.consumer.delayed_delivery import DelayedDelivery
 from celery.worker.control import Panel
@@ -140,6 +141,11 @@ def wrap_cold_shutdown(consumer: Any, wait: Callable[..., None], cancel: Callabl
     for name in ("cancel_active_requests", "cancel_all_unacked_requests"):  # Celery has renamed the second.
         if hasattr(consumer, name):
             setattr(consumer, name, partial(cancel, getattr(consumer, name)))
+
+
+def request_termination() -> None:
+    """Set the flag that makes the worker's loop end with a cold shutdown."""
+    state.should_terminate = True
 
 
 def _listen_or_retry(control: Any, listen: Callable[[Any], None], consumer: Any) -> None:
