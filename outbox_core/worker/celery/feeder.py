@@ -382,7 +382,7 @@ class PoolFeeder:
         if self._check_unwanted:
             self._withdraw_unwanted()
         while self._terminated:
-            self._announce_termination(self._terminated.popleft())
+            self._call_terminate(self._terminated.popleft())
         if self._check_due:
             self._check_due = False
             self._check.run(list(self._requests))
@@ -408,11 +408,12 @@ class PoolFeeder:
                 self._prefork.unqueue(request.pool_result)
                 request.withdraw()
 
-    def _announce_termination(self, request: EffectRequest) -> None:
+    def _call_terminate(self, request: EffectRequest) -> None:
+        """Call the method that a custom request class may override. The run has been told to stop already."""
         try:
             request.terminate(self.consumer.pool)
-        except Exception:  # The result backend's error must not end the event loop.
-            _logger.exception("Task %s[%s]: its termination could not be announced", request.name, request.id)
+        except Exception:  # A custom request class is user code.
+            _logger.exception("Task %s[%s]: a request hook raised", request.name, request.id)
 
     def _hand_over(self, work: Job | PoolCall) -> None:
         request: OutboxRequest | None
