@@ -7,11 +7,11 @@ Operators see them in listings under these names:
 - `outbox.publish` publishes an ordinary task after a commit, or one that the broker did not take.
 - `outbox.signal` delivers a signal that was sent in a transaction.
 - `outbox.revoke` revokes the tasks that a revoked or cancelled one was waiting for.
+- `outbox.end_canvas` stores results for the tasks after a stopped one, and calls a deadline's error links.
 - `outbox.end_replaced` ends a task that a chain has replaced, if that chain stops before its last task, and
   `outbox.close_replaced` if an expected exception ends it.
 - `outbox.store_result`, `outbox.store_revoked` and `outbox.copy_result` store the results of a task that will not run,
-  of cancelled tasks, and of relayed calls that were merged. `outbox.store_revoked` also sends `task_revoked`, and
-  ends the rest of a stopped task's canvas.
+  of cancelled tasks, and of relayed calls that were merged. `outbox.store_revoked` also sends `task_revoked`.
 - `outbox.write_result` writes a result that a Redis result backend did not take.
 - `outbox.forget_results` removes the results of erased tasks from a backend such as Redis.
 - `outbox.relay` holds a row of a SQL transaction that the relay could not store, or that was too large for a row.
@@ -66,6 +66,7 @@ from outbox_core.engine.workflows.chords import (
 )
 from outbox_core.engine.workflows.ending import (
     CLOSE_REPLACED,
+    END_CANVAS,
     END_REPLACED,
     FORGET_RESULTS,
     REFUSED_OUTCOME,
@@ -164,6 +165,7 @@ def register_builtins(app: Any) -> None:
     app.task(name=DELIVER, autoretry_for=(TransientError,), **plain, **brief)(_deliver)
     app.task(name=REVOKE_CHILDREN, autoretry_for=(TransientError,), **plain)(_revoke_children)
     app.task(name=UNDO, autoretry_for=(TransientError,), retry_backoff_max=10, **plain)(_undo)
+    app.task(name=END_CANVAS, autoretry_for=(TransientError,), **plain)(_end_canvas)
     app.task(name=END_REPLACED, autoretry_for=(TransientError,), **plain)(_end_replaced)
     app.task(name=STORE_REVOKED, autoretry_for=(Exception,), **plain)(_store_revoked)
     app.task(name=CLOSE_REPLACED, autoretry_for=(TransientError,), **plain)(_close_replaced)
@@ -511,6 +513,13 @@ def _undo(self: _OwnTask, task_id: str) -> None:
     call_undos(self, task_id)
 
 
+def _end_canvas(self: _OwnTask, task_id: str) -> None:
+    """End the rest of a stopped task's canvas."""
+    from outbox_core.tasks.running.cancelled import end_followers  # noqa: PLC0415 - a sender does not need it
+
+    end_followers(self.attempt, task_id)
+
+
 def _end_replaced(self: _OwnTask, *task_ids: str) -> None:
     """End the replaced tasks whose ids nothing will take over any more."""
     run = self.attempt.run
@@ -542,11 +551,9 @@ def _store_chunk(self: _OwnTask, chunk_id: str, text: str) -> None:
 
 def _store_revoked(self: _OwnTask, *tasks: list[Any]) -> None:
     """Store the results of cancelled tasks, and send `task_revoked`. The backend "outbox" derives the results."""
-    from outbox_core.tasks.running.cancelled import announce_cancelled, end_followers  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.tasks.running.cancelled import announce_cancelled  # noqa: PLC0415 - a sender does not need it
 
     for task_id, bot_id, reply_to in tasks:
-        if task_id.startswith(STOPPED_TASK):
-            end_followers(self.attempt, task_id.removeprefix(STOPPED_TASK))
         handler = self.app.outbox.tasks.get(bot_id)
         backend = handler.task.backend if handler else self.backend
         if reply_to is not None and not isinstance(backend, OutboxBackend):

@@ -14,7 +14,7 @@ from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import ACCUMULATE, DISCARDED_CALL, FAIL_CANVAS, MAP, PUBLISH, STARMAP
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.model.workers import belongs_to_sender, queue_of_service_with
-from outbox_core.engine.workflows.ending import STORE_RESULT, STORE_REVOKED, WRITE_RESULT
+from outbox_core.engine.workflows.ending import END_CANVAS, STORE_RESULT, STORE_REVOKED, WRITE_RESULT
 from outbox_core.engine.workflows.places import Place, stored_place
 from outbox_core.tasks.sql.merged import COPY_RESULT
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
 
 NEED_THEIR_APP = frozenset(
-    {PUBLISH, FAIL_CANVAS, STORE_RESULT, STORE_REVOKED, WRITE_RESULT, COPY_RESULT, MAP, STARMAP, ACCUMULATE}
+    {PUBLISH, FAIL_CANVAS, END_CANVAS, STORE_RESULT, STORE_REVOKED, WRITE_RESULT, COPY_RESULT, MAP, STARMAP, ACCUMULATE}
 )
 """`outbox.chord_end` is not listed, because it finds its service itself, once it has decoded the chord's body."""
 
@@ -63,6 +63,8 @@ def _related_names(store: Store, effect: Effect, stored: StoredCall) -> Iterator
             task_id, name = call[DISCARDED_CALL][:2]
         elif effect.name == STORE_REVOKED:
             task_id, name = call["args"][0][:2]
+        elif effect.name == END_CANVAS:
+            (task_id,) = call["args"]
         elif effect.name == COPY_RESULT:
             task_id, name = call["args"][:2]
     if name:

@@ -5,7 +5,7 @@ from celery import Task, chain, chord
 
 from outbox_core import Batch
 from outbox_core.engine.model.effect import NewTask
-from outbox_core.engine.workflows.ending import storing_revoked
+from outbox_core.engine.workflows.ending import ending_canvas, storing_revoked
 from outbox_core.engine.workflows.steps import plain_message
 from outbox_core.operations import handover
 from outbox_core.operations.metrics import exported
@@ -374,6 +374,11 @@ def copy_result(site, tasks):
     site.outbox.store.tenant("default").effects.enqueue([call])
 
 
+def end_canvas(site, tasks):
+    calls = ending_canvas(site.simulation.entropy, "default", "", tasks["send"].delay(EVENT).id)
+    site.outbox.store.tenant("default").effects.enqueue(calls)
+
+
 def store_revoked(site, tasks):
     task_id = tasks["send"].delay(EVENT).id
     call = storing_revoked(site.simulation.entropy, "default", "", [[task_id, "", ""]])
@@ -392,6 +397,7 @@ def store_revoked(site, tasks):
         ("outbox.map", call_map),
         ("outbox.fail_canvas", fail_canvas),
         ("outbox.store_revoked", store_revoked),
+        ("outbox.end_canvas", end_canvas),
     ],
 )
 def test_an_own_task_without_a_queues_name_waits_for_the_service_that_it_acts_for(site, name, cause, has_sender):

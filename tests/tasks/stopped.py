@@ -3,9 +3,10 @@
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
-from celery import signals
+from celery import chord, signals
 
 from outbox_core import install
 from tests.tasks.shop import note
@@ -33,6 +34,19 @@ def register(app):
     @app.task(name="report", on_success=lambda self, *_: hold(self, "on_success"), **options)
     def report(_self):
         return "reported"
+
+    def hold_for_ever(self, *_):
+        while True:
+            with suppress(BaseException):
+                hold(self, "on_success")
+
+    @app.task(name="stubborn", on_success=hold_for_ever, **options)
+    def stubborn(_self):
+        return "reported"
+
+    @app.task(name="restart", **options)
+    def restart(_self):
+        chord([charge.si(), charge.si()], release.si().on_error(restart.si())).delay()
 
     @app.task(name="charge", **options)
     def charge(self):

@@ -1,8 +1,8 @@
 """Stop tasks that keep calling themselves, which can end before a termination by tag has marked them.
 
 For example, `sync` has the tag `user=42`, runs for a few milliseconds, and calls itself for the next page. The command
-that terminates the tag stores a revocation for further calls of `sync` with that tag in the same workflow. For a few
-seconds, such calls are stored as revoked. A new workflow has another root, so its calls are not affected.
+that terminates the tag stores a revocation for further calls of `sync` with that tag, and removes it when it has
+finished. Meanwhile, the calls that tasks make are stored as revoked. An application's own calls need no such check.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
 
 LOOP_STOP = timedelta(seconds=5)
-"""How long such a revocation applies. The command renews it for as long as it finds those calls."""
+"""How long such a revocation applies. The command renews it while it runs, and may be killed."""
 
 
-def loop_key(tenant_id: str, root_id: str, name: str, entries: Sequence[str]) -> str:
-    """Return the key of the revocation for a task's calls in a workflow, which have one tag or exactly these tags."""
-    digest = sha256(json.dumps([root_id, name, sorted(entries)]).encode()).hexdigest()
+def loop_key(tenant_id: str, name: str, entries: Sequence[str]) -> str:
+    """Return the key of the revocation for a task's calls that have one tag or exactly these tags."""
+    digest = sha256(json.dumps([name, sorted(entries)]).encode()).hexdigest()
     return task_key(tenant_id, digest[:32])
 
 
@@ -37,4 +37,4 @@ def loop_keys(call: NewTask) -> list[str]:
     if not (entries and call.place and call.place.root) or UNDOING in call.trace:
         return []
     selections = [*([entry] for entry in entries), entries]
-    return [loop_key(call.tenant_id, call.place.root, call.bot_id, selection) for selection in selections]
+    return [loop_key(call.tenant_id, call.bot_id, selection) for selection in selections]

@@ -43,7 +43,7 @@ class Branches:
         self.awaited_threads: list[Future[Any]] = []
         """The calls in threads that the run must wait for, so that they do not overlap a retry. `end` sets it."""
         self.left_threads: list[Future[Any]] = []
-        """Those, the calls in the application's own executors, and the calls that the task has timed out."""
+        """All unfinished calls of a failed run, including those in its own executors or past their timeouts."""
         self.is_interrupted = False
         self._in_own_executors: WeakSet[Future[Any]] = WeakSet()
         self._parents: WeakKeyDictionary[Task, Task | None] = WeakKeyDictionary()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextvars import ContextVar
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
@@ -24,11 +25,13 @@ class Cancellation:
     def __init__(self) -> None:
         self.is_set = False
         self.is_too_late = False
-        """Whether the task's function has ended. The run is then not interrupted while it reports that ending."""
+        """Whether the task's function has ended. A stop may then interrupt its handlers, but not change its ending."""
         self.interrupts: list[Callable[[], object]] = []
         """The functions that `cancel` calls to cancel the run's coroutines."""
         self.left_threads: list[Future[Any]] = []
         """The calls in threads that may have outlived the run's coroutines."""
+        self.hard_limit_at = math.inf
+        """The monotonic time at which those coroutines reach their hard time limit."""
         self.end_process: Callable[[], None] = lambda: None
         """Exits the process if the run has one to itself, and otherwise does nothing."""
 

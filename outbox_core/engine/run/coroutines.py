@@ -18,7 +18,6 @@ from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.django_threads import sharing_connections, task_connections
 from outbox_core.common.frames import free_locals
 from outbox_core.common.user_code import reraise_shutdown, stops_greenlet
-from outbox_core.engine.model.stored_queues import is_separate
 from outbox_core.engine.run.branches import Branches
 from outbox_core.engine.run.cancellation import Cancellation, current_cancellation
 from outbox_core.engine.run.event_loop import LOOP_THREAD, loop_threads, task_loop
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import SoftLimit
     from outbox_core.engine.model.job import Job
+    from outbox_core.engine.runtime import EngineRuntime
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -58,21 +58,26 @@ def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
         return _Run(thread).run(coroutine)
 
 
-def await_left_threads(job: Job, *, has_undo: bool = False) -> None:
+def await_left_threads(runtime: EngineRuntime, job: Job, *, has_undo: bool = False) -> None:
     """Wait for the threads that a run has left behind, if it was stopped or if other work must not overlap them.
 
     Storing the outcome reports the stop, starts the undos, and frees the permit and the ordering key. Only the prefork
-    pool can end a thread, so in other pools the run lasts as long as a synchronous task would.
+    pool can end a thread, so in other pools the run lasts as long as a synchronous task would. A task that has set its
+    own timeout for a thread has chosen not to wait, and only an undo overrides that.
     """
     cancellation = job.cancellation
     if not cancellation.left_threads:
         return
-    threads = [one for one in cancellation.left_threads if not one.done()]
+    threads = cancellation.left_threads
     cancellation.left_threads = []
-    must_wait = cancellation.is_set or has_undo or job.effect.ordering_key or is_separate(job.effect.queue)
-    if threads and not must_wait:
-        _log.warning("a thread continues after its run has ended, and may overlap a retry")
-    while must_wait and not all(one.done() for one in threads):
+    runs_alone = job.effect.ordering_key or any(quota.concurrency for quota in runtime.quotas(job.effect.name))
+    while not all(one.done() for one in threads):
+        is_past_limit = time.monotonic() >= cancellation.hard_limit_at
+        if is_past_limit or cancellation.is_set:
+            cancellation.end_process()
+        if not (cancellation.is_set or has_undo or (is_past_limit and runs_alone)):
+            _log.warning("a thread continues after its run has ended, and may overlap a retry")
+            return
         try:
             wait(threads, _THREAD_CHECK_S)
         except BaseException as error:
@@ -199,6 +204,7 @@ class _Run:
                     self._ended.set_exception(error)
                 await self._branches.end(self._ended.exception())
                 self._cancellation.left_threads += self._branches.left_threads
+                self._cancellation.hard_limit_at = self._deadline
         finally:
             for timer in timers:
                 timer.cancel()

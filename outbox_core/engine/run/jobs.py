@@ -152,7 +152,7 @@ def run_effect(stores: EngineTenants, runtime: EngineRuntime, job: Job) -> Resul
             else:
                 _record(runtime, [job], lambda: [kind.run(stores, runtime, job)])
         finally:
-            await_left_threads(job)
+            await_left_threads(runtime, job)
     for member in job.members:
         if member.errors:  # Failure handlers and error trackers have seen their local variables by now.
             free_locals(member.errors)

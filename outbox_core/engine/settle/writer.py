@@ -21,6 +21,7 @@ from outbox_core.engine.model.hints import hint_due, hint_queue, hint_tasks, hin
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
 from outbox_core.engine.model.stored_queues import is_separate
+from outbox_core.engine.run.revocations import applies
 from outbox_core.engine.settle.combined import CombinedCommit, Committed, StartReading
 from outbox_core.engine.settle.refusals import REFUSALS, cause_of, fail_refused
 from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import Claim, Enqueued, NewTask
     from outbox_core.engine.model.job import Finished, Job
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineTenants
     from outbox_core.engine.store.protocols import Claims, EffectWriter
@@ -285,13 +287,20 @@ def settle_with(
         effect = one.job.effect
         task = stored.get(effect.effect_id)
         own = one.follow_ons
-        has_beaten_deadline = task is not None and task.is_overdue and one.settlement.is_end
-        if effect.effect_id in marked.revoked and not has_beaten_deadline:
+        if effect.effect_id in marked.revoked and not _has_beaten_deadline(effects, one, task):
             own = follow_ons_of_revoked(runtime.entropy, effect, one.settlement, own)
         if task is not None:
             own = undoing.start_if_due(task, effect.queue, own, has_failed_itself=one.settlement.is_of_task)
         calls += own
     return calls
+
+
+def _has_beaten_deadline(effects: EffectWriter, finished: Finished, task: StoredEffect | None) -> bool:
+    """Return whether a call has reached its own end, after nothing but its deadline had asked it to stop."""
+    if task is None or not task.is_overdue or not finished.settlement.is_end:
+        return False
+    revoked_at = effects.revocation_times([task.effect_id]).get(task.effect_id)  # Release 0.7.0 leaves the mark.
+    return not applies(revoked_at, task.created_at)
 
 
 def _depends_on_document(finished: Finished, marked: Marked) -> bool:

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 REVOKE_CHILDREN = "outbox.revoke"
 STORE_REVOKED = "outbox.store_revoked"
+END_CANVAS = "outbox.end_canvas"
 END_REPLACED = "outbox.end_replaced"
 CLOSE_REPLACED = "outbox.close_replaced"
 STORE_RESULT = "outbox.store_result"
@@ -37,10 +38,7 @@ WRITE_RESULT = "outbox.write_result"
 FORGET_RESULTS = "outbox.forget_results"
 
 STOPPED_TASK = "#"
-"""Precedes the id of the stopped task in the arguments of REVOKE_CHILDREN and STORE_REVOKED.
-
-Releases that do not know it skip such an entry.
-"""
+"""Precedes the id of the stopped task in the arguments of REVOKE_CHILDREN. Release 0.6.0 skips it as invalid."""
 
 REVOKED_TOO_LATE = "it has succeeded, but was revoked, so nothing follows it"
 """The reason for which such a member of a chord counts as failed."""
@@ -48,7 +46,7 @@ REVOKED_TOO_LATE = "it has succeeded, but was revoked, so nothing follows it"
 REFUSED_OUTCOME = "the outcome cannot be stored"
 """The beginning of the error message of a task whose outcome MongoDB can never accept."""
 
-_REPORTING = frozenset({REVOKE_CHILDREN, END_REPLACED, CLOSE_REPLACED, STORE_REVOKED, STORE_RESULT})
+_REPORTING = frozenset({REVOKE_CHILDREN, END_CANVAS, END_REPLACED, CLOSE_REPLACED, STORE_REVOKED, STORE_RESULT})
 """The built-in tasks that store or clean up after the end of other tasks. They run even after a revoked task."""
 
 _WITHOUT_PART = frozenset({DropReason.REVOKED, DropReason.EXPIRED, DropReason.IGNORED})
@@ -71,7 +69,7 @@ def calls_after_outcome(
         return []
     calls = _missing_parts(entropy, effect, follow_ons, settled.error or settled.outcome)
     if call.has_followers and settled.outcome in {DropReason.REVOKED, DropReason.EXPIRED}:
-        calls.append(ending_followers(entropy, effect.tenant_id, effect.queue, effect.task_id))
+        calls += ending_canvas(entropy, effect.tenant_id, effect.queue, effect.task_id)
     if settled.outcome in _WITHOUT_PART:
         calls += _own_call(END_REPLACED, entropy, effect.tenant_id, effect.queue, call.continues)
     if settled.outcome == RAISED:
@@ -137,8 +135,9 @@ def follow_ons_of_revoked(
         calls += _missing_parts(entropy, effect, calls, DropReason.REVOKED.value)
     if settled.replaced_by:  # The fenced write has ended it as revoked, and no worker will drop it.
         queue = broker_queue(effect.queue)
+        has_followers = effect.call is not None and effect.call.has_followers
         calls.append(storing_revoked(entropy, effect.tenant_id, queue, [[effect.task_id, effect.name, ""]]))
-        calls.append(ending_followers(entropy, effect.tenant_id, queue, effect.task_id))
+        calls += ending_canvas(entropy, effect.tenant_id, queue, effect.task_id) if has_followers else []
     return calls
 
 
@@ -182,9 +181,9 @@ def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequenc
     return NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=STORE_REVOKED, message=message, queue=queue)
 
 
-def ending_followers(entropy: Entropy, tenant_id: str, queue: str, task_id: str) -> NewTask:
+def ending_canvas(entropy: Entropy, tenant_id: str, queue: str, task_id: str) -> list[NewTask]:
     """Return the call that revokes the results after a stopped task, and calls its error links if it is overdue."""
-    return storing_revoked(entropy, tenant_id, broker_queue(queue), [[STOPPED_TASK + task_id, "", None]])
+    return _own_call(END_CANVAS, entropy, tenant_id, queue, [task_id])
 
 
 def replacing_ids(task_id: str, follow_ons: Sequence[NewTask]) -> tuple[str, ...]:

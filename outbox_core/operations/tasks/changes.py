@@ -20,7 +20,7 @@ from outbox_core.engine.model.stored_queues import broker_queue, large_queue
 from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.workflows.ending import (
     calls_after_operator,
-    ending_followers,
+    ending_canvas,
     revoking,
     storing_revoked,
 )
@@ -246,9 +246,7 @@ class TaskChanger:
             stopped.calls.append(storing_revoked(entropy, tenant.tenant_id, queue, results))
         for row in ended:
             if row.has_followers:
-                stopped.calls.append(
-                    ending_followers(entropy, row.tenant_id, consumed_queue(row, workers), row.task_id)
-                )
+                stopped.calls.extend(ending_canvas(entropy, row.tenant_id, consumed_queue(row, workers), row.task_id))
         if stopped.calls:
             effects.enqueue(stopped.calls, transaction)
         return stopped

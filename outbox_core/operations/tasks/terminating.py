@@ -6,40 +6,49 @@ A run can make calls until its worker has stopped it. They inherit its tags, but
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.admin.pausing import may_have_workers
 from outbox_core.common.tags import entries_trace, traced_entries
+from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.causes import UNDOING
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, DropReason
-from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stopped_loops import loop_key
 from outbox_core.engine.model.workers import current_workers
+from outbox_core.engine.workflows.chords import ChordState
+from outbox_core.engine.workflows.ending import END_CANVAS
+from outbox_core.engine.workflows.undos import is_undone_if_cancelled
 from outbox_core.operations.erasing.postgres import PostgresAccess
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
-from outbox_core.operations.tasks.lookup import rows_by_id
+from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
 from outbox_core.operations.tasks.reading import MILLISECOND, SEARCHED_ROWS
+from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.operations.tasks.changes import TaskChanger
     from outbox_core.operations.tasks.reading import TaskReader
-    from outbox_core.tasks.scan import TaskScan
+    from outbox_core.store import TenantStore
 
 STOP_WAIT_S = 10.0
 """Longer than a worker takes to see a termination and to kill a run that ignores it."""
 
 _POLL_S = 0.1
 _NOT_STOPPED = "the work has not stopped; run the same command again"
+_ENDED = (TaskState.SUCCEEDED, TaskState.RAISED, TaskState.CANCELLED)
+_RECENT = timedelta(seconds=10)
+"""Longer than a chord usually takes to end, even if the worker of its last member has died."""
+
 _TO_STOP = (*UNFINISHED_STATES, TaskState.FAILED)
 
 
@@ -81,39 +90,75 @@ def terminate_rest(
     `terminate` changes tasks with `changer`, and adds them to a report.
     """
     clock = reader.runtime.clock
-    deadline = clock.monotonic() + (STOP_WAIT_S if may_have_workers(reader.store) else 0.0)
+    has_workers = may_have_workers(reader.store)
+    deadline = clock.monotonic() + (STOP_WAIT_S if has_workers else 0.0)
     is_last = False
     began_at = scan_now().now
+    loop_keys: set[str] = set()
     while True:
         scan = scan_now()
         unrelayed = SettleReport()
         active = _matches(reader, scan, _TO_STOP)
-        if not active:  # One read can miss both a task that ends and the call that it makes.
+        if not active:
             unrelayed = await_relay(outbox)
+            active = _still_continuing(reader, scan_now(), began_at) if has_workers else []
+        if not active:  # One read can miss both a task that ends and the call that it makes.
             lately = replace(scan_now(), since=max(scan.since or scan.now, scan.now + MILLISECOND))
             active = _matches(reader, scan_now(), _TO_STOP) or _matches(reader, lately, (TaskState.SUCCEEDED,))
         if reader.runtime.stopping() and active:
             report = replace(report, ended=False)
         if is_last or not active or not report.ended:
-            return _corrected(reader, changer, active, report) + unrelayed + _dropped_since(reader, scan, began_at)
-        _stop_loops(reader, scan, active)
-        new = [row for row in active if row.state != State.DONE and row.effect_id not in changer.terminated]
-        report = terminate(new, report)
+            break
+        loop_keys |= _stop_loops(reader, scan, active)
+        new = [row for row in active if row.is_unfinished or is_undone_if_cancelled(row)]
+        report = terminate([row for row in new if row.effect_id not in changer.terminated], report)
         is_last = clock.monotonic() >= deadline
         if not is_last:
             clock.sleep(_POLL_S)
+    if loop_keys and not active:  # A caller without the tag may make further calls, which the command does not concern.
+        with_retries(reader.runtime, partial(reader.store.maintenance.forget_revoked, sorted(loop_keys)))
+    return _corrected(reader, changer, active, report) + unrelayed + _dropped_since(reader, scan, began_at)
 
 
-def _stop_loops(reader: TaskReader, scan: TaskScan, rows: Sequence[StoredEffect]) -> None:
-    """Have further calls like these stored as revoked, unless the filter has terms that those might not match."""
+def _still_continuing(reader: TaskReader, scan: TaskScan, began_at: datetime) -> list[StoredEffect]:
+    """Return the ended matches whose chord's body or error links are about to be called, with the same tags."""
+    since = began_at - _RECENT
+    ended = _matches(reader, replace(scan, since=max(scan.since or since, since)), _ENDED)
+    reporting = set()
+    if any(row.is_overdue for row in ended):
+        of_reports = TaskScan(now=scan.now, states=UNFINISHED_STATES, tenant_id=scan.tenant_id, name=END_CANVAS)
+        for rows in replace(reader, search=None).pages(of_reports, SEARCHED_ROWS):
+            reporting.update(task_id for row in rows for task_id in read_message(row.message).get("args", ()))
+    found = [row for row in ended if row.is_overdue and row.task_id in reporting]
+    for tenant_id, rows in by_tenant(row for row in ended if row.members).items():
+        by_chord = {member.chord_id: row for row in rows for member in row.members}
+        found += with_retries(reader.runtime, partial(_with_ending_chords, reader.store.tenant(tenant_id), by_chord))
+    return found
+
+
+def _with_ending_chords(tenant: TenantStore, by_chord: Mapping[str, StoredEffect]) -> list[StoredEffect]:
+    """Return the tasks whose chord, or a chord around it, has no member left but has not been ended yet."""
+    found = []
+    while by_chord:
+        checks = tenant.effects.chord_checks([(tenant.tenant_id, chord_id) for chord_id in by_chord]).values()
+        found += [by_chord[one.chord_id] for one in checks if one.state in {ChordState.SUCCEEDED, ChordState.FAILED}]
+        heads = {
+            one.chord_id: tenant.effects.chord_head(one.chord_id) for one in checks if one.state is ChordState.ENDED
+        }
+        by_chord = {outer.chord_id: by_chord[inner] for inner, head in heads.items() if head for outer in head.outer}
+    return found
+
+
+def _stop_loops(reader: TaskReader, scan: TaskScan, rows: Sequence[StoredEffect]) -> set[str]:
+    """Have further calls like these stored as revoked, and return the keys. They must be sure to match the filter."""
     if reader.search or scan.queues or scan.step or scan.error or TaskState.WAITING not in scan.states:
-        return
+        return set()
     keys = set()
     for row in rows:
-        root_id = (row.place and row.place.root) or row.task_id
         entries = scan.tags if len(scan.tags) == 1 else traced_entries(entries_trace(row.tag_entries))
-        keys.add(loop_key(row.tenant_id, root_id, row.name, entries))
+        keys.add(loop_key(row.tenant_id, row.name, entries))
     with_retries(reader.runtime, partial(reader.store.maintenance.remember_revoked, sorted(keys)))
+    return keys
 
 
 def _dropped_since(reader: TaskReader, scan: TaskScan, began_at: datetime) -> SettleReport:
@@ -129,12 +174,16 @@ def _corrected(
     """Count a run that was asked to stop as `taken` if it has ended by itself, and as `failed` if it remains."""
     asked = rows_by_id(reader.store, sorted(changer.terminated))
     ended = sum(not row.is_unfinished and row.outcome not in CANCELLED_OUTCOMES for row in asked)
-    failures = {row.effect_id: f"{row.name} is still unfinished" for row in remaining}
+    failures = {row.effect_id: _why_remaining(row) for row in remaining}
     not_stopped = ended + sum(row.is_unfinished and row.effect_id in failures for row in asked)
     warnings = (_NOT_STOPPED,) if failures else ()
     return report + SettleReport(
         settled=-not_stopped, taken=ended, failed=len(failures), failures=failures, warnings=warnings
     )
+
+
+def _why_remaining(row: StoredEffect) -> str:
+    return f"{row.name} is still unfinished" if row.is_unfinished else f"{row.name} has ended, but work may follow it"
 
 
 def _matches(reader: TaskReader, scan: TaskScan, states: Sequence[TaskState]) -> list[StoredEffect]:

@@ -132,7 +132,9 @@ class Attempt:
                 if traced.info and isinstance(traced.info.retval, Reject) and not traced.info.retval.requeue:
                     self._report_rejection(Context(request), traced.info.retval, traced.retval)
         except BaseException as error:  # The task's base class and handlers are user code.
-            reraise_shutdown(error)
+            cancellation = self.run.job.cancellation
+            if not (cancellation.is_set and cancellation.is_too_late and self._outcome is not None):
+                reraise_shutdown(error)
             _logger.exception("task %s[%s] raised outside Celery's error handling", self.task.name, request["id"])
             if self._outcome is None and self.run.is_last_attempt:  # Its error links and its chain must learn of it.
                 return self.fail(request, WorkerLostError(f"it ended its run with {error!r}"))
@@ -260,7 +262,8 @@ class Attempt:
             raise
         finally:
             running_attempts.discard(self)
-            await_left_threads(self.run.job, has_undo=self._steps.log is not None and self._steps.log.has_undo)
+            has_undo = self._steps.log is not None and self._steps.log.has_undo
+            await_left_threads(self.run.runtime, self.run.job, has_undo=has_undo)
             self._end_body()
         if isinstance(self._outcome, Suspended):
             raise Ignore(f"waiting for {self._outcome.wait.target or 'a worker'}")

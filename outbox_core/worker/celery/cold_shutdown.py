@@ -77,7 +77,7 @@ class ColdShutdown:
             handler(number, frame)
 
     def _wait(self, wait: Callable[[], None]) -> None:
-        """In the solo pool, let the interrupted task continue instead, until a second signal makes Celery cancel it."""
+        """Wait for the soft timeout. A solo pool's task continues instead, until a second signal cancels it."""
         self._feeder.note_stopping()
         timeout_s = self._feeder.consumer.app.conf.worker_soft_shutdown_timeout
         self._cancel_at = time.monotonic() + timeout_s

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import pickle
 import signal
 import threading
+import time
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -37,6 +39,9 @@ if TYPE_CHECKING:
 
 _CONFIRM = getattr(signal, "SIGURG", None)
 """Follows a SIGTERM that is meant for one run. Processes ignore it by default, so a late one is harmless."""
+
+_REPORTING_S = 1.5
+"""How long a run whose function has ended may take to store its result and call its handlers, once it is to stop."""
 
 _logger = logging.getLogger("outbox.dispatcher")
 
@@ -153,6 +158,7 @@ class _SigtermGuard:
         self._previous: Any = None
         self._installed = False
         self._terminated = False
+        self._interrupt_at = math.inf
 
     def __enter__(self) -> None:
         if _CONFIRM is None or billiard.current_process().name == "MainProcess":
@@ -160,6 +166,10 @@ class _SigtermGuard:
         if threading.current_thread() is not threading.main_thread():
             return
         self._received = set()
+        self._interrupt_at = math.inf
+        if self._terminated and TERM_SIGNAL == signal.SIGTERM:  # An earlier run has survived the pool's handler.
+            self._terminated = False
+            signal.signal(signal.SIGTERM, self._handle)
         if not self._installed:  # Not earlier, because the pool resets its signals after `worker_process_init`.
             self._installed = True
             os.register_at_fork(after_in_child=self.__exit__)  # A process that the task forks is not part of the run.
@@ -177,7 +187,10 @@ class _SigtermGuard:
             self._received.add(number)
             terminate = self._received == {signal.SIGTERM, _CONFIRM} and not self._terminated
         cancellation = current_cancellation.get() or Cancellation()
-        if terminate and callable(self._previous) and not cancellation.is_too_late:
+        if terminate and cancellation.is_too_late:
+            self._interrupt_at = min(self._interrupt_at, time.monotonic() + _REPORTING_S)
+            terminate = time.monotonic() >= self._interrupt_at
+        if terminate and callable(self._previous):
             self._terminated = True  # A second call would end the process before the task has cleaned up.
             cancellation.is_set = True  # For the task's other threads. The pool's handler interrupts this one.
             self._previous(signal.SIGTERM, frame)

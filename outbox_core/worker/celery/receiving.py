@@ -62,6 +62,9 @@ class Receiver:
         """Return the job's request, or finish the job if its call is unreadable, revoked or expired."""
         if job.gives_keys or job.gives_charges:
             return self._for_keys(job)
+        dispatcher = self._feeder.dispatcher
+        if job.effect.call and job.effect.call.revoked:  # If it were released meanwhile, its signal would be repeated.
+            dispatcher.held.keep_waiting(job, self._outbox.runtime.limits.renew_interval / 2)
         try:
             request = self._request(job)
         except Exception as error:  # noqa: BLE001 - a custom request class is user code
@@ -69,7 +72,6 @@ class Receiver:
         if isinstance(request, EffectRequest):
             self._announce(request)
             return request
-        dispatcher = self._feeder.dispatcher
         if dispatcher.held.start(job):
             dispatcher.held.note_unused(job)
             dispatcher.finish(job, Result(request))

@@ -332,11 +332,14 @@ class EffectRequest(OutboxRequest):
             self.on_retry(_exception_info(error))
 
     def _would_continue(self, result: Result) -> bool:
-        """Return whether a terminated run has asked for another, as a step in `finally` or a retry does."""
+        """Return whether a terminated run has asked for another, as a step in `finally` or a retry does.
+
+        A batch keeps its results, because its other calls may have succeeded.
+        """
         return isinstance(result.outcome, Suspended | Retried | Postponed) and not self.work.others
 
     def _end_as_terminated(self, error: BaseException | None) -> None:
-        """Only this reports a termination, because a run that is told to stop can still succeed or fail by itself."""
+        """Store the run as revoked, and announce that. Until it has ended, it could still have succeeded or failed."""
         self.feeder.dispatcher.finish(self.work, Result(Dropped(DropReason.REVOKED), interrupted=True))
         if self.killed and not isinstance(self.task.backend, OutboxBackend):
             with suppress(Exception):  # Each result backend has its own errors.

@@ -53,14 +53,23 @@ def test_a_task_that_has_returned_is_not_terminated_in_its_handler(shop, pool):
     shop.worker("-P", pool)
     result = reaching(shop, shop.report.delay(), "on_success")
     terminate(shop, result, "revoke")
-    time.sleep(_UNTIL_SEEN_S / 2)
+    time.sleep(0.3)
     (shop.folder / "on_success").touch()
+    assert ended(shop, result) == ("delivered", "SUCCESS", [])
+    assert "on_success ended" in shop.notes(result)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_handler_that_hangs_is_interrupted_and_the_success_stands(shop, pool):
+    shop.worker("-P", pool)
+    result = reaching(shop, shop.report.delay(), "on_success")
+    terminate(shop, result, "revoke")
     assert ended(shop, result) == ("delivered", "SUCCESS", [])
 
 
 def test_a_run_that_is_killed_in_its_handler_leaves_no_success_in_redis(shop):
     shop.worker()
-    result = reaching(shop, shop.report.delay(), "on_success")
+    result = reaching(shop, shop.stubborn.delay(), "on_success")
     terminate(shop, result, "revoke")
     assert ended(shop, result) == ("revoked", "REVOKED", ["revoked, terminated=True"])
 
@@ -95,6 +104,22 @@ def test_an_undo_follows_the_thread_of_its_step(shop, pool, how, stop):
     (shop.folder / "rent").touch()
     wait_until(lambda: "undo" in shop.notes(), 60)
     assert [what for what in shop.notes() if what in {"rent ended", "undo"}] == ["rent ended", "undo"]
+
+
+def test_the_time_limit_ends_a_thread_for_which_an_undo_waits(shop):
+    shop.worker()
+    result = reaching(shop, shop.rent.apply_async(("timeout",), time_limit=2), "rent")
+    wait_until(lambda: "undo" in shop.notes(), 60)
+    assert (shop.row(result)["error_class"], "rent ended" in shop.notes()) == ("TimeLimitExceeded", False)
+
+
+def test_a_termination_by_tag_stops_what_the_error_link_of_a_chord_starts(shop):
+    shop.worker("-c3")
+    shop.restart.apply_async(tags={"user": 42})
+    wait_until(lambda: shop.notes().count("charge") == 2, 60)
+    assert not shop.app.outbox.find_tasks(tags={"user": 42}).change("terminate", **OPERATOR).failed
+    tasks = shop.database["trigger_effects"]
+    wait_until(lambda: not tasks.count_documents({"state": {"$ne": "done"}}), 30)
 
 
 def test_a_termination_by_tag_stops_a_task_that_calls_itself_at_once(shop):

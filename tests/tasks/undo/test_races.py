@@ -4,6 +4,8 @@ import logging
 
 import pytest
 
+from outbox_core.common.ids import task_key
+from outbox_core.operations.tasks.sweeping import sweep_tasks
 from tests.tasks.undo.races import Race, races, run, violations
 from tests.tiers import seeds
 
@@ -35,3 +37,21 @@ def test_each_stop_races_with_each_ending(seed):
 )
 def test_everyone_learns_the_same_ending(race):
     assert broken([race]) == {}
+
+
+def test_a_revocation_by_the_previous_release_stops_the_chain_of_an_overdue_call(app, kit):
+    ran = []
+
+    @app.task(name="late", bind=True)
+    def late(self):
+        kit.advance("2h")
+        sweep_tasks(app.outbox.store, app.outbox.runtime)
+        app.outbox.store.maintenance.remember_revoked([task_key("default", self.request.id)])
+
+    @app.task(name="following")
+    def following():
+        ran.append("following")
+
+    result = (late.si().set(deadline="1h") | following.si()).delay()
+    kit.drain_and_run_all()
+    assert (result.parent.state, result.state, ran) == ("SUCCESS", "REVOKED", [])
