@@ -124,7 +124,7 @@ def _still_continuing(reader: TaskReader, scan: TaskScan, began_at: datetime) ->
     """Return the ended matches whose chord's body or error links are about to be called, with the same tags."""
     since = began_at - _RECENT
     ended = _matches(reader, replace(scan, since=max(scan.since or since, since)), _ENDED)
-    reporting = set()
+    reporting: set[str] = set()
     if any(row.is_overdue for row in ended):
         of_reports = TaskScan(now=scan.now, states=UNFINISHED_STATES, tenant_id=scan.tenant_id, name=END_CANVAS)
         for rows in replace(reader, search=None).pages(of_reports, SEARCHED_ROWS):
