@@ -28,6 +28,7 @@ from outbox_core.tasks.canvas.tags import (
     keeping_tags_of_chunks,
     keeping_tags_of_header,
     keeping_tags_of_parts,
+    with_canvas_tags,
     with_tagged_parts,
 )
 from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fit
@@ -161,6 +162,7 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
         if not hasattr(app, "outbox"):
             return original(signature, *args, **options)
         refuse_canvas_deadline(app, signature, {**signature.options, **options})
+        options = with_canvas_tags(app, signature, options)
         if canvas_of(app) and options.get("session") is None:
             with keeping_own_tags(app, signature, options):
                 return original(signature, *args, **options)

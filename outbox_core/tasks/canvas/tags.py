@@ -41,8 +41,11 @@ def keeping_tags_of_header(original: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(original)
     def construct(chord: Any, header: Any, body: Any = None, *args: Any, **options: Any) -> Any:
-        if body is not None and _is_tagged_canvas(header) and (app := _app_with_outbox(header)):
-            body = _with_tags(app, body, given_tags(header["options"]))
+        if _is_tagged_canvas(header) and (app := _app_with_outbox(header)):
+            if body is not None:
+                body = _with_tags(app, body, given_tags(header["options"]))
+            elif tags := given_tags(header["options"]):  # The chord passes them to the body that it is called with.
+                options[TAGS] = _merged(app, header, given_tags(options), tags)
         return original(chord, _as_part(header), _as_part(body), *args, **options)
 
     return construct
@@ -64,6 +67,13 @@ def has_tagged_part(canvas: Any) -> bool:
     return any(map(_is_tagged_canvas, inside(canvas, "tasks", "header", "body")))
 
 
+def with_canvas_tags(app: Any, canvas: Any, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of `apply_async` with the canvas's tags beside theirs, which Celery would let replace them."""
+    if (tags := given_tags(options)) and (of_canvas := given_tags(canvas.options)):
+        return {**options, TAGS: _merged(app, canvas, of_canvas, tags)}
+    return options
+
+
 def with_tagged_parts(app: Any, canvas: Any, tags: Mapping[str, str]) -> Any:
     """Return a copy of a signature whose parts have these valid tags. Their own values win."""
     copy = shallow_copy(canvas)
@@ -81,13 +91,31 @@ def with_tagged_parts(app: Any, canvas: Any, tags: Mapping[str, str]) -> Any:
 
 
 def _tagged_steps(app: Any, steps: list[Any], tags: Mapping[str, str]) -> Iterator[Any]:
-    """Yield a chain's steps, with the tags on those that cannot inherit them from a stored call."""
+    """Yield a chain's steps, with the tags on those that cannot inherit the same values from a stored call."""
     inherits = False
     for step in steps:
         yield step if inherits else _with_tags(app, step, tags)
         tasks = [one for one in walk(step) if one.get("subtask_type") not in CONTAINERS]
         if tasks:
-            inherits = not any(one["task"] == CHUNKS or _is_ordinary(app, one) for one in tasks)
+            inherits = all(_passes_on(app, one, tags) for one in tasks)
+
+
+def _passes_on(app: Any, signature: Any, tags: Mapping[str, str]) -> bool:
+    if signature["task"] == CHUNKS or _is_ordinary(app, signature):
+        return False
+    return all(tags.get(key, value) == value for key, value in _own_tags(signature).items())
+
+
+def _remembering(app: Any, step: Any, tags: Mapping[str, str]) -> Any:
+    """Return a step that keeps its chain's tags if an outer chain has other values. Otherwise, it inherits them."""
+    copy = _with_tags(app, step, tags)
+    if copy is not step and step.get("subtask_type") not in CONTAINERS and TAGS not in options_of(step):
+        del copy["options"][TAGS]  # OWN_TAGS has no effect without it.
+    return copy
+
+
+def _own_tags(signature: Any) -> dict[str, str]:
+    return given_tags({TAGS: {}, **options_of(signature)})
 
 
 def _with_tags(app: Any, signature: Any, tags: Mapping[str, str]) -> Any:
@@ -98,14 +126,18 @@ def _with_tags(app: Any, signature: Any, tags: Mapping[str, str]) -> Any:
         return signature
     if is_task and _is_ordinary(app, signature) and not follow_ons(options):
         return signature
-    own = given_tags(options)
-    merged = {**own, **tags, **own}
-    if len(merged) > MAX_TAGS:
-        report_tags(app, signature["task"], TOO_MANY_TAGS)
-        merged = dict(islice(merged.items(), MAX_TAGS))
+    merged = _merged(app, signature, tags, _own_tags(signature))
     copy = with_tagged_parts(app, signature, merged)
     copy["options"] = {TAGS: merged, **options, OWN_TAGS: merged}
     return copy
+
+
+def _merged(app: Any, signature: Any, tags: Mapping[str, str], preferred: Mapping[str, str]) -> dict[str, str]:
+    """Return the preferred tags, and as many of the others as fit."""
+    merged = {**preferred, **tags, **preferred}
+    if len(merged) > MAX_TAGS:
+        report_tags(app, signature["task"], TOO_MANY_TAGS)
+    return dict(islice(merged.items(), MAX_TAGS))
 
 
 def _as_part(given: Any) -> Any:
@@ -121,7 +153,11 @@ def _as_part(given: Any) -> Any:
     for problem in tag_problems(given["options"]):
         if durable := next((task for one in walk(given) if is_durable(task := task_of(app, one))), None):
             report_tags(app, durable.name, problem)
-    return with_tagged_parts(app, given, given_tags(given["options"]))
+    tags = given_tags(given["options"])
+    copy = with_tagged_parts(app, given, tags)
+    if given.get("subtask_type") == "chain":
+        copy["kwargs"]["tasks"] = [_remembering(app, step, tags) for step in copy["kwargs"]["tasks"]]
+    return copy
 
 
 def _is_tagged_canvas(given: Any) -> bool:

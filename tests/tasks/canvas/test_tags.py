@@ -106,6 +106,33 @@ def test_the_innermost_value_of_a_key_wins(app, kit, tasks):
     }
 
 
+@pytest.mark.parametrize("kind", ["chain", "chain-from-group", "group", "chord", "chunks"])
+def test_the_tags_of_apply_async_are_merged_with_those_of_the_canvas_and_win(app, kit, tasks, kind):
+    canvas = CANVASES[kind](*tasks[:2], tags={"user": 1, "plan": "free"})
+    canvas.apply_async(tags={"plan": "pro", "job": 9})
+    run_all(app, kit)
+    found = tags_of(app, "a", "b", "outbox.starmap")
+    assert found
+    assert found == [{"user": "1", "plan": "pro", "job": "9"}] * len(found)
+
+
+def test_a_body_that_a_chord_is_called_with_has_the_tags_of_the_header(app, kit, tasks):
+    a, b, _other = tasks
+    chord(group(a.si(), a.si(), tags=USER), tags={"job": 9})(b.si())
+    run_all(app, kit)
+    assert tags_of(app, "a", "b") == [{"user": "42", "job": "9"}] * 3
+
+
+@pytest.mark.parametrize("middle", ["task", "tagged", "group"])
+def test_a_step_after_an_inner_chain_has_the_value_of_the_outer_one(app, kit, tasks, middle):
+    a, b, other = tasks
+    step = {"task": b.si(), "tagged": b.si().set(tags={"job": 9}), "group": group(b.si(), b.si())}[middle]
+    (chain(a.si(), step, a.si(), tags={"user": 1}) | other.si()).set(tags={"user": 2}).delay()
+    run_all(app, kit)
+    users = {(one.name, one.tags["user"]) for one in app.outbox.find_tasks()}
+    assert users == {("a", "1"), ("b", "1"), ("other", "2")}
+
+
 @pytest.mark.parametrize("kind", ["chain", "group", "chunks"])
 def test_a_canvas_can_be_used_again_with_other_tags(app, kit, tasks, kind):
     a, b, other = tasks
