@@ -38,6 +38,40 @@ class Statement:
         return self.execute().__await__()
 
 
+class Repository:
+    """An object that works without being awaited."""
+
+    def __init__(self, session):
+        self.session = session
+
+    def __await__(self):
+        yield from ()
+
+    def __call__(self):
+        pass
+
+    def using(self, session):
+        self.session = session
+        return self
+
+    def add(self):
+        pass
+
+    def rows(self):
+        yield 1
+
+    @property
+    def size(self):
+        return 1
+
+    def describe():
+        return "a function without self"
+
+
+class PriceUpdate(Repository):
+    pass
+
+
 DEBIT = {"$inc": {"balance": -1}}
 
 
@@ -47,7 +81,7 @@ def pay(flows, shop):  # noqa: F811
     accounts = shop.rows.database["Account"]
     accounts.insert_one({"balance": 10})
 
-    def run(use, afterwards=lambda: asyncio.sleep(0)):
+    def run(use, afterwards=lambda: asyncio.sleep(0), before=lambda: None):
         async def body(session):
             await shop.write(session)
             used = use(session)
@@ -56,6 +90,7 @@ def pay(flows, shop):  # noqa: F811
 
         async def flow(self, client):
             await init_beanie(client[accounts.database.name], document_models=[Account])
+            before()
             await only(body)(self, client)
             await afterwards()
 
@@ -73,6 +108,10 @@ FORGOTTEN = {
     "no session": ("DeleteMany", lambda session: Account.find(session=session).delete()),
     "bulk": ("UpdateMany", lambda session: Account.find().update(DEBIT, bulk_writer=BulkWriter(session))),
     "list": ("UpdateOne", lambda session: [Account.find_one().update(DEBIT, session=session) for _ in "ab"]),
+    "upsert": ("UpdateOne", lambda session: Account.find_one().upsert(DEBIT, on_insert=None, session=session)),
+    "inspected": ("UpdateOne", lambda session: Account.find_one().update(DEBIT, session=session).update_query),
+    "untouched": ("Repository", Repository),
+    "itself": ("PriceUpdate", lambda session: PriceUpdate(None).using(session).using(session)),
     "copy": ("Statement", lambda session: Statement(session).changing(DEBIT)),
 }
 
@@ -90,6 +129,59 @@ def test_a_kept_write_with_the_session_commits_nothing(pay):
     kept = []
     error, *stored = pay(lambda session: kept.append(Account.find_one().update(DEBIT, session=session)))
     assert (type(error), stored) == (InvalidInputError, [(0, 0), 10])
+
+
+def test_a_write_that_was_built_before_the_body_and_given_the_session_commits_nothing(pay):
+    kept = []
+
+    def build():
+        kept.append(Account.find().update(DEBIT))
+
+    def give(session):
+        kept[0].set_session(session)
+
+    error, *stored = pay(give, before=build)
+    assert (type(error), stored) == (InvalidInputError, [(0, 0), 10])
+
+
+async def warmed_up(session):
+    repository = Repository(session)
+    await repository
+    repository.using(session)
+
+
+USES = {
+    "method": lambda session: Repository(session).add(),
+    "inherited": lambda session: PriceUpdate(session).using(session).add(),
+    "generator": lambda session: Repository(session).rows(),
+    "property": lambda session: Repository(session).size,
+    "attribute": lambda session: Repository(session).session,
+    "call": lambda session: PriceUpdate(session)(),
+    "thread": lambda session: asyncio.to_thread(lambda one: one.add(), Repository(session)),
+    "no session": lambda _: PriceUpdate(None),
+    "awaited": warmed_up,
+}
+
+
+@pytest.mark.parametrize("case", USES)
+def test_an_awaitable_that_is_used_in_another_way_is_not_refused(pay, case):
+    assert pay(USES[case]) == (None, (1, 1), 10)
+
+
+def test_classes_return_their_own_functions_in_a_body_and_are_restored_after_it(pay):
+    def functions():
+        return [Repository.__init__, Repository.__await__, PriceUpdate.__init__, PriceUpdate.rows, Repository.describe]
+
+    def inspect_in_body(session):
+        assert functions() == before
+        assert inspect.isgeneratorfunction(Repository(session).rows)
+        assert inspect.signature(Repository(session).using) == signature
+
+    before = functions()
+    signature = inspect.signature(Repository(None).using)
+    namespaces = [dict(vars(cls)) for cls in (Repository, PriceUpdate)]
+    assert pay(inspect_in_body) == (None, (1, 1), 10)
+    assert [dict(vars(cls)) for cls in (Repository, PriceUpdate)] == namespaces
 
 
 def test_a_synchronous_body_cannot_run_a_lazy_write(flows):
