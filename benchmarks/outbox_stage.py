@@ -20,9 +20,9 @@ from outbox_core import Outbox
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Supervisor
 from outbox_core.dev import celery_programs as programs
 from outbox_core.engine.model.states import LIVE, State
+from outbox_core.engine.mongo.client import connect
 from outbox_core.handlers import load_bots
 from outbox_core.settings import load_settings
-from outbox_core.stores.mongo.client import connect
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.everyday_app import Job, app, client, main, record, send_jobs, work
 from outbox_core import DurableTask
-from outbox_core.stores.mongo.client import connect
+from outbox_core.engine.mongo.client import connect
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -295,7 +295,7 @@ class Wiring(OutboxBase):
         return False
 
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
-        from outbox_core.stores.mongo.sessions import in_thread
+        from outbox_core.engine.mongo.sessions import in_thread
 
         if not is_sql_session(session):
             return await in_thread(call, session)
@@ -436,11 +436,11 @@ class Wiring(OutboxBase):
         )
 
     def _open(self) -> ProcessResources:
+        from outbox_core.engine.mongo.abandoned import driver_info
+        from outbox_core.engine.mongo.client import POOL_SIZE, connect, may_interrupt
+        from outbox_core.engine.mongo.sessions import CallersSessions
         from outbox_core.engine.store.finding import WorkFinder
-        from outbox_core.stores.mongo.abandoned import driver_info
-        from outbox_core.stores.mongo.client import POOL_SIZE, connect, may_interrupt
         from outbox_core.stores.mongo.lifecycle.listening import CardListener
-        from outbox_core.stores.mongo.sessions import CallersSessions
         from outbox_core.stores.mongo.store import MongoStore
         from outbox_core.telemetry.stored_meters import StoredMeters
 

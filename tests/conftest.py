@@ -23,8 +23,8 @@ from outbox_core.common import redaction as secrecy
 from outbox_core.common.limits import Limits
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError
 from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
+from outbox_core.engine.mongo.client import database_of
 from outbox_core.settings import Settings
-from outbox_core.stores.mongo.client import database_of
 from outbox_core.tasks.sending import uncommitted
 from tests.cluster.replica_set import ReplicaSet
 from tests.harness.on_mongo import (

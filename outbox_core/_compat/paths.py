@@ -53,6 +53,7 @@ MOVED = {
     "sources.github_lines": "sources.files",
     "sources.lines": "sources.files",
     "stores.codec.effects": "engine.store.effects_codec",
+    "stores.mongo.errors": "engine.mongo.errors",
     "worker.slice": "engine.run.slice",
 }
 """Each former module, and the modules that now define its names.

@@ -9,12 +9,12 @@ import click
 
 from outbox_core.cli.options import parse_time, stacked
 from outbox_core.common.terminal import say
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.relay import backlog_text
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.operations.tasks.searching import parse_tags
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.tasks.scan import KINDS
 from outbox_core.tasks.states import TaskState
 

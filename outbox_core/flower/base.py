@@ -27,13 +27,13 @@ from outbox_core.common.limits import parse_duration
 from outbox_core.common.scanning import showing_scans
 from outbox_core.common.terminal import login
 from outbox_core.engine.model.effect import DEFAULT_TENANT, TASK
+from outbox_core.engine.mongo.errors import has_timed_out
+from outbox_core.engine.mongo.features import INDEX_PENDING, lacks_index
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError, UnreachableError
 from outbox_core.flower import display
 from outbox_core.flower.tag_filter import tags_in
 from outbox_core.operations.doctor import uses_events
-from outbox_core.stores.mongo.errors import has_timed_out
-from outbox_core.stores.mongo.features import INDEX_PENDING, lacks_index
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping

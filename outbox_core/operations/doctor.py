@@ -13,6 +13,8 @@ from outbox_core.common.checks import Finding, subjects_of
 from outbox_core.common.ids import TASKS
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.model.workers import Service
+from outbox_core.engine.mongo.errors import has_timed_out
+from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.errors import AccessDeniedError, OutboxError, UnreachableError
 from outbox_core.events.declaring import IN_USE
 from outbox_core.events.shared import shared_subscriptions
@@ -40,8 +42,6 @@ from outbox_core.stores.mongo.admin import (
     missing_privileges,
     unfinished_chords,
 )
-from outbox_core.stores.mongo.errors import has_timed_out
-from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.overdue import OverdueEffects
 from outbox_core.stores.mongo.schema import background_steps
 from outbox_core.stores.mongo.storage import read_storage

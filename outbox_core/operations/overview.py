@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.model.stored_queues import queue_label
 from outbox_core.engine.model.workers import only_default_queue
+from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.errors import OutboxError
 from outbox_core.operations.demand import wanted_for_upkeep, wanted_processes
 from outbox_core.operations.schedules.reading import schedule_health
-from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.telemetry.metrics import CONSUMER_FIGURES, with_consumers
 
 if TYPE_CHECKING:

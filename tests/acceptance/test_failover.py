@@ -15,6 +15,7 @@ import redis
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.limits import Limits
+from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events
@@ -22,7 +23,6 @@ from outbox_core.events.bots import Bot
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.stores.mongo.client import connect
 from tests.acceptance.stack import running_stack
 from tests.cluster.failpoints import failing, write_concern_error
 from tests.cluster.proxy import Side

@@ -17,7 +17,7 @@ import pytest
 import redis
 
 from outbox_core.common.limits import Limits
-from outbox_core.stores.mongo.client import connect
+from outbox_core.engine.mongo.client import connect
 from tests.acceptance.stack import children
 from tests.harness.examples import event, new_effect
 from tests.harness.on_mongo import MongoHarness

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import pytest
 
-from outbox_core.stores.mongo.client import connect
+from outbox_core.engine.mongo.client import connect
 from tests.acceptance.stack import children
 from tests.waiting import wait_until
 

@@ -12,9 +12,9 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.effect import NewTask, Unique
+from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.workflows.steps import Signal
 from outbox_core.errors import TransientError
-from outbox_core.stores.mongo.client import connect
 from outbox_core.tasks.steps.signalling import send_signal, undelivered_signals
 from tests.events.test_staged_events import append, log_of, publish, relay_all, stage
 from tests.harness.on_mongo import MongoHarness

@@ -16,7 +16,7 @@ LIBRARIES = ("celery", "kombu", "billiard", "pymongo", "bson")
 INTERNALS = (
     "outbox_core.tasks.internals",
     "outbox_core.worker.celery.internals",
-    "outbox_core.stores.mongo.internals",
+    "outbox_core.engine.mongo.internals",
     "outbox_core.stores.postgres.internals",
 )
 MAX_CYCLE = 3

@@ -32,7 +32,7 @@ VIOLATIONS = [
     ("layers", "outbox_core/unplaced.py", ""),
     ("engine-alone", "outbox_core/engine/violation.py", "import outbox_core.events.model"),
     ("engine-alone", "outbox_core/engine/violation.py", "def late():\n    import celery"),
-    ("engine-alone", "outbox_core/stores/mongo/client.py", "import outbox_core.store"),
+    ("engine-alone", "outbox_core/engine/mongo/client.py", "import outbox_core.store"),
     ("outbox-without-celery", "outbox_core/stores/violation.py", "import celery"),
     ("outbox-without-celery", "outbox_core/engine/run/slice.py", "from kombu import Queue"),
     ("library-without-app", "outbox_core/dev/violation.py", "import redis"),

@@ -19,7 +19,7 @@ from outbox_core.cli import outbox
 from outbox_core.dev import EmbeddedMongo, Supervisor, find_mongod
 from outbox_core.dev.programs import runnable
 from outbox_core.dev.servers import port_is_open
-from outbox_core.stores.mongo.client import connect
+from outbox_core.engine.mongo.client import connect
 from tests.deliveries import issue_payload
 from tests.waiting import wait_until
 
@@ -243,7 +243,7 @@ def test_an_unreachable_server_is_reported_within_the_operation_time_out(
         wait_until(attempted, what="the driver's first connection attempt")
         return database
 
-    monkeypatch.setattr("outbox_core.stores.mongo.client.connect", connect_until_refused)
+    monkeypatch.setattr("outbox_core.engine.mongo.client.connect", connect_until_refused)
     monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")
     with socket.socket() as not_listening:
         not_listening.bind(("127.0.0.1", 0))

@@ -23,11 +23,11 @@ from outbox_core.cli.monitoring import _registered
 from outbox_core.common.limits import Limits
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.mongo.client import connect
 from outbox_core.errors import TransientError
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.metrics import COUNTERS, Snapshots, families
 from outbox_core.operations.task_families import BUCKETS
-from outbox_core.stores.mongo.client import connect
 from outbox_core.stores.mongo.schema import apply_steps
 from outbox_core.telemetry.meters import Count, Raised
 from outbox_core.telemetry.metrics import Overview

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from pymongo import MongoClient
 from pymongo.monitoring import CommandListener
 
-from outbox_core.stores.mongo.client import database_of
+from outbox_core.engine.mongo.client import database_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -17,13 +17,13 @@ import pytest
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntropy
 from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.mongo.client import connect, may_interrupt
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import BotOverstayedError
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.stores.mongo.client import connect, may_interrupt
 from outbox_core.stores.mongo.store import MongoStore
 from tests.harness.examples import new_event, subscription
 from tests.harness.surroundings import KnownBots, new_runtime

@@ -14,10 +14,10 @@ import pytest
 from pymongo.uri_parser import parse_uri
 
 from outbox_core import Outbox
+from outbox_core.engine.mongo.errors import server_error
 from outbox_core.errors import AccessDeniedError, ConfigurationError, TransientError
 from outbox_core.operations.doctor import Doctor
 from outbox_core.settings import Settings
-from outbox_core.stores.mongo.errors import server_error
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
 

@@ -12,9 +12,9 @@ from pymongo.errors import OperationFailure
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import MONGODB_BUILDS, cached_package, find_mongod
+from outbox_core.engine.mongo.abandoned import driver_info
 from outbox_core.engine.store.polling import LimitReads
 from outbox_core.errors import ContentionError
-from outbox_core.stores.mongo.abandoned import driver_info
 from outbox_core.stores.mongo.admin import SHARD_KEYS
 from tests.deploy.site import HOSTED, add_fetch
 from tests.deploy.tagged_runs import TaggedRuns

@@ -7,7 +7,7 @@ from dataclasses import fields
 import pytest
 
 from outbox_core.engine.model.effect import Attributes, Snapshot
-from outbox_core.stores.codec.base import StoredAttributes
+from outbox_core.engine.mongo.decoding import StoredAttributes
 
 
 @pytest.mark.promise("E17")

@@ -11,7 +11,7 @@ from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.limits import Limits
-from outbox_core.stores.mongo.client import connect
+from outbox_core.engine.mongo.client import connect
 from outbox_core.stores.mongo.schema import apply_steps
 from outbox_core.stores.mongo.store import MongoStore
 from tests.harness.base import Document, Harness

@@ -17,11 +17,11 @@ from outbox_core.boards.api import Boards
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
 from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.mongo.client import connect
 from outbox_core.feature_runtime import LifecycleListeners, Runtime
 from outbox_core.lifecycle.consumers import Poll, Start
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import prune_lifecycle
-from outbox_core.stores.mongo.client import connect
 from outbox_core.stores.mongo.store import MongoStore
 from tests.harness.base import ACME
 from tests.harness.lifecycle import tell_many

@@ -7,8 +7,8 @@ from celery import Celery
 
 from outbox_core import DurableTask, Outbox, install
 from outbox_core.common.system import retry_transient
+from outbox_core.engine.mongo import client
 from outbox_core.errors import NoDefaultServerError, UnreachableError
-from outbox_core.stores.mongo import client
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from outbox_core import TransientError
 from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.cli import outbox as commands
 from outbox_core.common.scanning import note_scanned
+from outbox_core.engine.mongo.errors import as_outbox_error
 from outbox_core.operations.tasks.query import TaskQuery
-from outbox_core.stores.mongo.errors import as_outbox_error
 from tests.cluster.failpoints import blocked, failing, refused
 from tests.flower.test_routes import BASIC, app, flower, loaded, post  # noqa: F401 - fixtures
 from tests.waiting import wait_until

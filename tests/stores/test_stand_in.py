@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from pymongo.errors import OperationFailure
 
+from outbox_core.engine.mongo.errors import is_contention
 from outbox_core.stores.memory.filters import matching
-from outbox_core.stores.mongo.errors import is_contention
 
 pytestmark = pytest.mark.quick
 

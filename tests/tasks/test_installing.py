@@ -12,9 +12,9 @@ from kombu.exceptions import OperationalError
 
 from outbox_core import DurableTask, install
 from outbox_core.common.limits import Limits
+from outbox_core.engine.mongo.client import connect
 from outbox_core.errors import UnreachableError
 from outbox_core.settings import Settings
-from outbox_core.stores.mongo.client import connect
 from outbox_core.tasks import api
 from outbox_core.testing import OutboxTest
 from tests.tasks.canvas.test_canvas import Shop

@@ -14,13 +14,13 @@ from outbox_core.engine.keys.unique_keys_mongo import UNIQUE_KEYS
 from outbox_core.engine.model.order import in_ms
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import upserted
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.transitions_codec import NOW
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.inserts import upserted
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

@@ -29,18 +29,18 @@ from outbox_core.engine.model.flow import BACKFILL_RANK, LAUNCH_KEYS
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import JOIN_CLAIM, UNBLOCK, State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT
+from outbox_core.engine.mongo.decoding import prefix_range
+from outbox_core.engine.mongo.documents import ids_of
+from outbox_core.engine.mongo.errors import has_timed_out, translated
+from outbox_core.engine.mongo.inserts import upserted, write_unless_duplicate
+from outbox_core.engine.mongo.locks import LOCK_WAIT_S, locked_among, time_limit
+from outbox_core.engine.mongo.transactions import blocked_as_contention, session_of, take_snapshot
 from outbox_core.engine.store.base import EffectCollections, first_of_tenant
 from outbox_core.engine.store.effects_codec import EFFECTS, decode_effect
 from outbox_core.engine.store.joins import aggregate_given
 from outbox_core.engine.store.transitions_codec import DUE, NOW, edge_filter, edge_update
 from outbox_core.errors import ClaimLostError, TransientError
-from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT
-from outbox_core.stores.mongo.documents import ids_of
-from outbox_core.stores.mongo.errors import has_timed_out, translated
-from outbox_core.stores.mongo.inserts import upserted, write_unless_duplicate
-from outbox_core.stores.mongo.locks import LOCK_WAIT_S, locked_among, time_limit
-from outbox_core.stores.mongo.transactions import blocked_as_contention, session_of, take_snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence

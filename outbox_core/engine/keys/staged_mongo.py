@@ -33,15 +33,15 @@ from outbox_core.engine.model.effect import DueEffect, MergedCalls
 from outbox_core.engine.model.states import RELAY_STAGED, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import unlimited_queue
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.run.revocations import applies
 from outbox_core.engine.store.base import first_of_tenant
 from outbox_core.engine.store.effects_codec import REVOCATIONS, RUNS, revocation_times
 from outbox_core.engine.store.results_codec import RESULTS
 from outbox_core.engine.store.transitions_codec import NOW, edge_filter, revoke_update
 from outbox_core.engine.workflows.steps_codec import WOKEN, woken_value
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

@@ -17,14 +17,14 @@ from outbox_core.engine.keys.staged import UNMERGED, StagedKey, unmerged
 from outbox_core.engine.keys.unique_codec import STARTED, as_expressions
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.base import first_of_tenant
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.relatives import RelativeWrites
 from outbox_core.engine.store.transitions_codec import own_entry
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

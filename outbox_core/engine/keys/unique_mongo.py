@@ -42,14 +42,14 @@ from outbox_core.engine.model.matches import launch_id_of
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES
 from outbox_core.engine.model.stopped_loops import LOOP_STOP, loop_keys
 from outbox_core.engine.model.stored_values import StoredValue
+from outbox_core.engine.mongo.client import LINEARIZABLE
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import ChunkWrites
 from outbox_core.engine.store.effects_codec import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.engine.store.results_codec import RESULTS, value_document
 from outbox_core.engine.workflows.places import stored_place
 from outbox_core.errors import InvariantError, TransientError
-from outbox_core.stores.mongo.client import LINEARIZABLE
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -14,9 +14,9 @@ from outbox_core.common.payload import stored_count
 from outbox_core.engine.limits.limiters import IDLE_AFTER, ROW_FIELDS, Limiter
 from outbox_core.engine.limits.limiters_codec import IDLE_AT, adding_starts, decode_override, stored_minute
 from outbox_core.engine.limits.quotas import limit_of
+from outbox_core.engine.mongo.client import estimated_now
+from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.transitions_codec import NOW
-from outbox_core.stores.mongo.client import estimated_now
-from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

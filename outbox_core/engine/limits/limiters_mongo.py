@@ -15,13 +15,13 @@ from outbox_core.engine.limits.limiters import ROW_FIELDS, Limiter
 from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.limits.lines_mongo import waking
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import upserted
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.transitions_codec import NOW
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.inserts import upserted
-from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -16,13 +16,13 @@ from outbox_core.engine.limits.lines import LINE, RECHECKED_AFTER, Line, line_id
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import parked_queue
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.locks import locked_ids
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.transitions_codec import DUE, NOW
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.locks import locked_ids
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

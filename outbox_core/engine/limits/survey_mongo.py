@@ -17,16 +17,16 @@ from outbox_core.engine.model.chunks import CHUNK_CHARS
 from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import parked_queue
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import CLAIM_ORDER
+from outbox_core.engine.mongo.locks import claimable, locked_ids
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.joins import aggregate_given
 from outbox_core.engine.store.polling import Polling
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.transitions_codec import DUE, NOW
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import CLAIM_ORDER
-from outbox_core.stores.mongo.locks import claimable, locked_ids
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

@@ -9,13 +9,13 @@ from outbox_core.engine.model import states
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.documents import ids_of
+from outbox_core.engine.mongo.indexes import OLDEST_DUE
 from outbox_core.engine.pauses.scopes import PauseKind, Scope, Unrunnable
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.queues_codec import in_queue
 from outbox_core.engine.store.transitions_codec import DUE
-from outbox_core.stores.mongo.documents import ids_of
-from outbox_core.stores.mongo.indexes import OLDEST_DUE
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -6,9 +6,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key
+from outbox_core.engine.mongo.decoding import StoredDocument, Text, Time
 from outbox_core.engine.pauses.scopes import NOT_RECORDED, LiftedPause, Pause, PauseKind, Scope
 from outbox_core.errors import InvalidInputError
-from outbox_core.stores.codec.base import StoredDocument, Text, Time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

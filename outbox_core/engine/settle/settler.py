@@ -10,8 +10,8 @@ from outbox_core.engine.dispatch import timings
 from outbox_core.engine.dispatch.loop import REST_S, Loop, start_reading
 from outbox_core.engine.model.outcomes import Crashed
 from outbox_core.engine.model.states import DONE
+from outbox_core.engine.mongo.locks import LOCK_WAIT_S, time_limit
 from outbox_core.engine.settle.writer import frees_permit
-from outbox_core.stores.mongo.locks import LOCK_WAIT_S, time_limit
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager

@@ -10,14 +10,14 @@ from outbox_core.common.ids import require_own, task_key
 from outbox_core.common.pages import pages_of
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
+from outbox_core.engine.mongo.documents import decode_leniently, raw
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.locks import locked_ids, unless_locked
+from outbox_core.engine.mongo.transactions import collection_in, session_of
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.engine.store.transitions_codec import edge_filter, edge_update
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
-from outbox_core.stores.mongo.documents import decode_leniently, raw
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.locks import locked_ids, unless_locked
-from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -30,6 +30,12 @@ from outbox_core.engine.model.effect import MALFORMED_ROW, SUSPECT_ATTEMPTS, Cla
 from outbox_core.engine.model.order import EPOCH, batchable_ids, candidate_limit, in_run_order, select_candidates
 from outbox_core.engine.model.outcomes import TransitionValues, bounded
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.client import LINEARIZABLE, TOLERANT
+from outbox_core.engine.mongo.decoding import why_invalid
+from outbox_core.engine.mongo.documents import decode, decode_leniently, ids_of, raw
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
+from outbox_core.engine.mongo.locks import claimable, locked_among
 from outbox_core.engine.pauses.effects_mongo import unrunnable_filter
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS, decode_effect
@@ -45,12 +51,6 @@ from outbox_core.engine.store.transitions_codec import (
     own_entry,
 )
 from outbox_core.errors import AccessDeniedError, TransientError
-from outbox_core.stores.codec.base import why_invalid
-from outbox_core.stores.mongo.client import LINEARIZABLE, TOLERANT
-from outbox_core.stores.mongo.documents import decode, decode_leniently, ids_of, raw
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
-from outbox_core.stores.mongo.locks import claimable, locked_among
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence

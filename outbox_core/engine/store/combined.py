@@ -12,15 +12,15 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.effect import Enqueued
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import CLAIM, State
+from outbox_core.engine.mongo.errors import is_contention, translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import insert_if_missing
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.effects_codec import claimed_fields, decode_effect, task_document
 from outbox_core.engine.store.outcomes import OutcomeWrites
 from outbox_core.engine.store.transitions_codec import edge_update
 from outbox_core.engine.workflows.resuming import SuspendedTask
 from outbox_core.engine.workflows.steps_codec import delivery_update
-from outbox_core.stores.mongo.errors import is_contention, translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.inserts import insert_if_missing
-from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

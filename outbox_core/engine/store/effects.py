@@ -21,6 +21,11 @@ from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.streams import STREAM_FIELDS, continued_stream
+from outbox_core.engine.mongo.client import estimated_now, is_stand_in
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import insert_all, insert_in_order, insert_missing
+from outbox_core.engine.mongo.transactions import collection_in, session_of
 from outbox_core.engine.pauses.effects_mongo import Pausing
 from outbox_core.engine.store.claiming import Claiming
 from outbox_core.engine.store.combined import CombinedWrites
@@ -39,11 +44,6 @@ from outbox_core.engine.workflows.stand_ins import continued_retention
 from outbox_core.engine.workflows.steps_codec import WORKFLOW_FIELDS
 from outbox_core.engine.workflows.undos_mongo import UndoWrites
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
-from outbox_core.stores.mongo.client import estimated_now, is_stand_in
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.inserts import insert_all, insert_in_order, insert_missing
-from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

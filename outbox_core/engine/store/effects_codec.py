@@ -22,9 +22,7 @@ from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import unlimited_queue
-from outbox_core.engine.workflows.chords import stored_members
-from outbox_core.engine.workflows.steps_codec import decode_workflow
-from outbox_core.stores.codec.base import (
+from outbox_core.engine.mongo.decoding import (
     StoredAttributes,
     StoredDocument,
     StoredOrigin,
@@ -32,6 +30,8 @@ from outbox_core.stores.codec.base import (
     Time,
     chunk_fields,
 )
+from outbox_core.engine.workflows.chords import stored_members
+from outbox_core.engine.workflows.steps_codec import decode_workflow
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

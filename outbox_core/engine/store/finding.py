@@ -10,18 +10,18 @@ from outbox_core.engine.model.outcomes import LONGEST_PASS_OVER, PASSED_OVER, TH
 from outbox_core.engine.model.states import PAUSE_DUE, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import is_separate, limited_queue, unlimited_queue
+from outbox_core.engine.mongo.abandoned import abort_abandoned
+from outbox_core.engine.mongo.client import TOLERANT, estimated_now
+from outbox_core.engine.mongo.decoding import prefix_range
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.locks import locked_ids
 from outbox_core.engine.pauses.effects_mongo import unrunnable_filter
 from outbox_core.engine.store.announcing import Announcing
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.polling import Polling, in_queues
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.transitions_codec import DUE, LAST_DATE, edge_update
-from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.mongo.abandoned import abort_abandoned
-from outbox_core.stores.mongo.client import TOLERANT, estimated_now
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.locks import locked_ids
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 from bson import ObjectId
 
 from outbox_core.engine.model.leases import MAX_OVERDUE
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT
+from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.leases_codec import LEASE_FIELDS, decode_leases, ends_update, overdue_filter
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.engine.store.workers_codec import WORKERS
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT
-from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

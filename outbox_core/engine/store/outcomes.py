@@ -22,16 +22,16 @@ from outbox_core.engine.model import states
 from outbox_core.engine.model.chunks import chunk_ids
 from outbox_core.engine.model.outcomes import Settlement
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.errors import DRIVER_ERRORS, as_outbox_error, is_contention, translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import insert_all, only_duplicates, write_unless_duplicate
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.protocols import Marked, Settled
 from outbox_core.engine.store.runs_codec import run_document, run_fields, run_filter
 from outbox_core.engine.store.transitions_codec import claims_filter, edge_filter, edge_update
 from outbox_core.errors import ClaimLostError, TransientError
-from outbox_core.stores.mongo.errors import DRIVER_ERRORS, as_outbox_error, is_contention, translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.inserts import insert_all, only_duplicates, write_unless_duplicate
-from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

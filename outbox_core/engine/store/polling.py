@@ -28,6 +28,8 @@ from outbox_core.engine.model.polled import DueSchedule, Polled, Waiting
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue, limited_queue, parked_queue, queue_prefixes
 from outbox_core.engine.model.workers import PEER_FOR
+from outbox_core.engine.mongo.client import estimated_now
+from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.pauses.pauses_codec import IS_OVER, PAUSES, scopes_of
 from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.store.effects_codec import REVOCATIONS, revocation_times
@@ -36,8 +38,6 @@ from outbox_core.engine.store.sweep_codec import UNDO_MISSED, deadline_passed
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW
 from outbox_core.engine.store.workers_codec import WORKERS, decode_peer
 from outbox_core.errors import AccessDeniedError
-from outbox_core.stores.mongo.client import estimated_now
-from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

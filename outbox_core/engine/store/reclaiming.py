@@ -20,17 +20,17 @@ from outbox_core.engine.model import states
 from outbox_core.engine.model.leases import Held, Renewal
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.documents import ids_of
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID, OLDEST_DUE
+from outbox_core.engine.mongo.locks import can_update
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.leases_codec import ENDS, decode_ends
 from outbox_core.engine.store.transitions_codec import DUE, edge_filter, edge_update, reclaim_update
 from outbox_core.engine.store.workers_codec import WORKERS
 from outbox_core.errors import AccessDeniedError, TransientError
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.documents import ids_of
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID, OLDEST_DUE
-from outbox_core.stores.mongo.locks import can_update
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -9,10 +9,10 @@ from itertools import islice, product
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS, split_key, task_key
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.locks import can_upsert
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import REVOCATIONS, revocation_times
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.locks import can_upsert
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

@@ -11,12 +11,12 @@ from outbox_core.engine.keys.staged import EVENTS_KEY
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.model.workers import CODE_FIELDS
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.engine.store.workers_codec import WORKERS, decode_workers, report_update
 from outbox_core.errors import AccessDeniedError
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

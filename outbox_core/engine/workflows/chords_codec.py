@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 from outbox_core.common.limits import RUN_TTL, SHORTEST_RETENTION
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.mongo.decoding import chunk_fields
 from outbox_core.engine.workflows.chord_writes import (
     ChordEnded,
     ChordKept,
@@ -22,7 +23,6 @@ from outbox_core.engine.workflows.chord_writes import (
 from outbox_core.engine.workflows.chords import Chord, ChordHead, stored_members, task_ids
 from outbox_core.engine.workflows.places import stored_place
 from outbox_core.errors import DefinitiveError
-from outbox_core.stores.codec.base import chunk_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -11,14 +11,14 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.effect import id_taken
 from outbox_core.engine.model.outcomes import DELIVERED, TransitionValues
 from outbox_core.engine.model.states import CHECKED, State
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.transactions import collection_in, session_of
 from outbox_core.engine.store.base import EffectCollections, first_of_tenant
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.workflows.chords import END, ChordCheck, ChordHead, ChordState, failed_parts, stored_members
 from outbox_core.engine.workflows.chords_codec import CHORDS, chord_key, chord_updates, decode_chord, decode_head
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Mapping, Sequence

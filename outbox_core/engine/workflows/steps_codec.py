@@ -13,10 +13,10 @@ from outbox_core.engine.model.chunks import chunk_ids
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import large_queue
+from outbox_core.engine.mongo.decoding import with_chunks
 from outbox_core.engine.workflows.paths import read_open_wait
 from outbox_core.engine.workflows.paths_codec import RUN_NOTES, path_values
 from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Workflow, wait_target
-from outbox_core.stores.codec.base import with_chunks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

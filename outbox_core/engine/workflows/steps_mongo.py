@@ -16,6 +16,11 @@ from outbox_core.engine.model import states
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_values import StoredValue
+from outbox_core.engine.mongo.client import LINEARIZABLE
+from outbox_core.engine.mongo.decoding import why_invalid
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.results_codec import NOT_RELAYED, RESULTS, value_document
@@ -31,11 +36,6 @@ from outbox_core.engine.workflows.steps_codec import (
     step_update,
 )
 from outbox_core.errors import ClaimLostError, InvalidInputError
-from outbox_core.stores.codec.base import why_invalid
-from outbox_core.stores.mongo.client import LINEARIZABLE
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 from outbox_core.admin.dead_letters import MAX_REPORTED_FAILURES
 from outbox_core.common.scanning import note_scanned
 from outbox_core.engine.model.repeats import LaunchName
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.errors import AccessDeniedError, InvalidInputError, OutboxError, TransientError
 from outbox_core.events.backfill import EventGiver
 from outbox_core.events.model import Event, Undecodable
@@ -19,7 +20,6 @@ from outbox_core.operations.backfill.former import count_by_former_subscriber
 from outbox_core.operations.backfill.report import BackfillReport
 from outbox_core.operations.backfill.selecting import earlier_worker, subscription_in
 from outbox_core.operations.replay import with_retries
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

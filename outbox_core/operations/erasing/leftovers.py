@@ -9,10 +9,10 @@ from outbox_core.admin.remains import MAX_LISTED, Remains
 from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.common.pages import pages_of
 from outbox_core.engine.model.outcomes import ENQUEUED
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.results import ordinary_ids
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, batch_sources
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

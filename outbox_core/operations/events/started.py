@@ -16,11 +16,11 @@ from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.outcomes import ENQUEUED, REMATCHED
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.events.matching import MATCHING_SKIPS, POISON, effects_for_event
 from outbox_core.events.past_matches import past_subscriptions
 from outbox_core.operations.events.model import StartedWork, StoredEvent
 from outbox_core.operations.explain.model import skip_text
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:

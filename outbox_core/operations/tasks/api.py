@@ -125,8 +125,8 @@ class TaskOperatorMethods(OperatorMethods):
 
     def _work_of(self, event_id: str, tenant_id: str | None) -> Iterator[str]:
         """Yield the effect ids of an event's work, including a task into which its call was merged, and copies."""
+        from outbox_core.engine.mongo.features import UnlessIndexIsPending
         from outbox_core.operations.tasks.again import with_copies
-        from outbox_core.stores.mongo.features import UnlessIndexIsPending
 
         for owner in self.store.search.locate([tenant_id] if tenant_id else list(self.tenants()), event_id):
             with suppress(EventNotFoundError):  # It is the id of a task.

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 from pydantic import Field
 
 from outbox_core.common.ids import join_key
+from outbox_core.engine.mongo.decoding import StoredDocument, Text, Time
 from outbox_core.lifecycle.states import MAX_WHY_CHARS
 from outbox_core.store import AuditRecord
-from outbox_core.stores.codec.base import StoredDocument, Text, Time
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -10,6 +10,15 @@ from pydantic import Field
 
 from outbox_core.common.ids import ALL_TENANTS, join_key, require_own
 from outbox_core.common.limits import MAX_EVENT_BATCH, as_duration
+from outbox_core.engine.mongo.decoding import (
+    StoredAttributes,
+    StoredDocument,
+    Text,
+    Time,
+    Whole,
+    document_id,
+    why_invalid,
+)
 from outbox_core.errors import InvalidInputError, InvariantError
 from outbox_core.events.model import (
     Event,
@@ -24,7 +33,6 @@ from outbox_core.events.model import (
 )
 from outbox_core.events.store import Allocation, Cursor, JournalEntry
 from outbox_core.events.subscriptions import DIRECT, CatchUp, Match, Predecessor, Route, Subscription
-from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, Time, Whole, document_id, why_invalid
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -10,10 +10,10 @@ from pydantic import Field
 
 from outbox_core.admin.dead_letters import NEVER
 from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.engine.mongo.decoding import StoredDocument, Text, Time, Whole, why_invalid
 from outbox_core.errors import InvariantError
 from outbox_core.lifecycle.consumers import Consumer, DeliveryLetter, FailedAttempts, LetterState, Start
 from outbox_core.lifecycle.events import EVENT_TYPES, PAYLOAD_VERSION, LifecycleEvent, PriorStatus, UnreadableEvent
-from outbox_core.stores.codec.base import StoredDocument, Text, Time, Whole, why_invalid
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

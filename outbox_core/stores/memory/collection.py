@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, Self
 import bson
 from pymongo.errors import BulkWriteError, DocumentTooLarge, DuplicateKeyError, OperationFailure, WriteError
 
+from outbox_core.engine.mongo.client import CODEC
+from outbox_core.engine.mongo.internals import statement_of
 from outbox_core.stores.memory.database import ID_INDEX, key_of
 from outbox_core.stores.memory.filters import equalities, matching
 from outbox_core.stores.memory.pipelines import Pipeline, projected, updated
 from outbox_core.stores.memory.values import MISSING, order, sorted_by, value_at, with_values
-from outbox_core.stores.mongo.client import CODEC
-from outbox_core.stores.mongo.internals import statement_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, Self
 
 from pymongo.errors import OperationFailure
 
+from outbox_core.engine.mongo.client import CODEC
 from outbox_core.stores.memory.collection import Collection
 from outbox_core.stores.memory.database import MemoryTransaction, aborted
-from outbox_core.stores.mongo.client import CODEC
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

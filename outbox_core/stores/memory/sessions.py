@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
+from outbox_core.engine.mongo.internals import TransactionEnd
+from outbox_core.engine.mongo.sessions import CallersSessions, Wrapper, unwrapped
 from outbox_core.errors import InvalidInputError
 from outbox_core.stores.memory.driver import Session
-from outbox_core.stores.mongo.internals import TransactionEnd
-from outbox_core.stores.mongo.sessions import CallersSessions, Wrapper, unwrapped
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

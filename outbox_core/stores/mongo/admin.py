@@ -18,6 +18,10 @@ from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.engine.model.effect import RESTORED, TASK
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import QUARANTINE, UNFINISHED, State
+from outbox_core.engine.mongo.client import TOLERANT, server_now
+from outbox_core.engine.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
+from outbox_core.engine.mongo.features import require_fit
+from outbox_core.engine.mongo.indexes import LIVE_STATES, STATE_INDEX
 from outbox_core.engine.store.transitions_codec import edge_filter, edge_update
 from outbox_core.errors import AccessDeniedError, ConfigurationError, TransientError
 from outbox_core.events.subscriptions import BOARD_MODE
@@ -25,10 +29,6 @@ from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.audit import audit_document
 from outbox_core.stores.codec.lifecycle import LETTERS
 from outbox_core.stores.mongo.audit import AUDIT
-from outbox_core.stores.mongo.client import TOLERANT, server_now
-from outbox_core.stores.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
-from outbox_core.stores.mongo.features import require_fit
-from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.schema import STEPS, ensure_shard_indexes
 from outbox_core.stores.mongo.schema_changes import INDEX_BUILD_S
 from outbox_core.telemetry.metrics import sequence_or_zero

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 from bson import ObjectId
 
 from outbox_core.common.ids import join_key, require_own
+from outbox_core.engine.mongo.client import server_now
+from outbox_core.engine.mongo.documents import decode, raw
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.inserts import insert_all
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.errors import ContentionError, InvalidInputError
 from outbox_core.stores.codec.audit import audit_document, decode_audit
-from outbox_core.stores.mongo.client import server_now
-from outbox_core.stores.mongo.documents import decode, raw
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

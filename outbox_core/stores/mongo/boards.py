@@ -6,6 +6,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, require_own
+from outbox_core.engine.mongo.decoding import why_invalid
+from outbox_core.engine.mongo.documents import decode, decode_leniently, raw
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.inserts import insert_all
+from outbox_core.engine.mongo.transactions import collection_in, session_of
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,
@@ -13,12 +18,7 @@ from outbox_core.errors import (
     InvalidInputError,
     UnstorableRowError,
 )
-from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.boards import binding_or_error, decode_board, decode_card, encode_board, encode_card
-from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.workers_codec import WORKERS, decode_workers
 from outbox_core.errors import AccessDeniedError
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
 from outbox_core.tasks.started import MAX_CLAIMED, started_ids
 
 if TYPE_CHECKING:

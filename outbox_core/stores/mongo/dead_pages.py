@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.admin.dead_letters import LetterGroup
 from outbox_core.common.payload import stored_text
+from outbox_core.engine.mongo.documents import raw, readable
+from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
-from outbox_core.stores.mongo.documents import raw, readable
-from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -10,13 +10,13 @@ from pymongo import UpdateMany, UpdateOne
 from outbox_core.common.ids import ALL_TENANTS, is_id
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.workers import Service
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.inserts import write_unless_duplicate
 from outbox_core.events.store import Declaration, DeclarationState
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.events.versions import versions_of
 from outbox_core.stores.codec.events import encode_subscription, subscription_or_error
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.inserts import write_unless_duplicate
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

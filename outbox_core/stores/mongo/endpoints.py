@@ -12,11 +12,11 @@ from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import endpoint_of, unlimited_queue
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import RetryLater
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 
 if TYPE_CHECKING:
     from pymongo.database import Database

@@ -14,16 +14,16 @@ from outbox_core.engine.model.chunks import CHUNK_CHECK
 from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.engine.model.outcomes import DISCARDED, TransitionValues
 from outbox_core.engine.model.states import DISCARD, State
+from outbox_core.engine.mongo.client import TOLERANT, estimated_now
+from outbox_core.engine.mongo.decoding import prefix_range
+from outbox_core.engine.mongo.documents import ids_of
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import CHUNKS, KEPT_UNTIL, unlisted_chunks
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.engine.store.transitions_codec import edge_filter, edge_update
-from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.mongo.client import TOLERANT, estimated_now
-from outbox_core.stores.mongo.documents import ids_of
-from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import called_task_id, of_events
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.task_data.erasing import SENDING
 from outbox_core.telemetry.meters import Alarm
 

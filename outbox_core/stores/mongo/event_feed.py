@@ -10,15 +10,15 @@ from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT
+from outbox_core.engine.mongo.documents import decode_leniently, raw, whole_number
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.errors import TransientError
 from outbox_core.events.following.store import LogCounter, SizedEntry
 from outbox_core.events.model import Event, Horizon, missing_between
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT
-from outbox_core.stores.mongo.documents import decode_leniently, raw, whole_number
-from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.events import decode_entry
-from outbox_core.stores.mongo.features import lacks_index
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

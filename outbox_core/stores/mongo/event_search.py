@@ -15,6 +15,12 @@ from outbox_core.engine.model.causes import CAUSE, PUBLISHER, SOURCE, is_batch_s
 from outbox_core.engine.model.effect import Attributes
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.decoding import prefix_range
+from outbox_core.engine.mongo.documents import decode_leniently, ids_of, raw, whole_number
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
@@ -30,14 +36,8 @@ from outbox_core.events.search import (
     Scanned,
     StagedPosition,
 )
-from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.events import decode_journal
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.documents import decode_leniently, ids_of, raw, whole_number
-from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.events import decode_entry
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.staged_events import staged_event
 from outbox_core.stores.mongo.task_data.base import SCAN_S
 

@@ -11,10 +11,15 @@ from pymongo import UpdateOne
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import FILL_TIME, MAX_COMMAND_ROWS, MAX_EVENT_BATCH
 from outbox_core.engine.model.effect import BOARD
+from outbox_core.engine.mongo.decoding import document_id, why_invalid
+from outbox_core.engine.mongo.documents import decode, decode_leniently, raw, whole_number
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.inserts import Rejection, insert_all, upserted
+from outbox_core.engine.mongo.locks import can_insert
+from outbox_core.engine.mongo.transactions import collection_in, session_of
 from outbox_core.errors import EventConflictError, InvalidInputError, TransientError, UnstorableRowError
 from outbox_core.events.model import Event, Horizon, LogEntry, Undecodable
 from outbox_core.events.store import JOURNAL_ITEMS, Allocation, Cursor, Head, JournalEntry
-from outbox_core.stores.codec.base import document_id, why_invalid
 from outbox_core.stores.codec.events import (
     decode_allocation,
     decode_cursor,
@@ -28,11 +33,6 @@ from outbox_core.stores.codec.events import (
     new_cursor,
     overlapping,
 )
-from outbox_core.stores.mongo.documents import decode, decode_leniently, raw, whole_number
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.inserts import Rejection, insert_all, upserted
-from outbox_core.stores.mongo.locks import can_insert
-from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

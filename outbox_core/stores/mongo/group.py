@@ -12,16 +12,16 @@ from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError
 
 from outbox_core.common.ids import ALL_TENANTS
+from outbox_core.engine.mongo.documents import decode, decode_leniently, raw
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.errors import InvariantError
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.subscriptions import Subscription, by_id, with_all_tenants
 from outbox_core.store import MAX_SUBSCRIPTIONS, LaunchData, Undrained
 from outbox_core.stores.codec.events import new_cursor
-from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
-from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.events import CURSOR_FIELDS, MongoDrainProgress, decode_entry
-from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.staged_events import MongoStagedEvents
 from outbox_core.stores.mongo.subscriptions import decode_subscription
 

@@ -22,8 +22,8 @@ from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.system import SystemClock
-from outbox_core.stores.mongo.client import LOCAL, is_stand_in
-from outbox_core.stores.mongo.errors import is_lock_timeout
+from outbox_core.engine.mongo.client import LOCAL, is_stand_in
+from outbox_core.engine.mongo.errors import is_lock_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -8,11 +8,11 @@ from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.engine.model.effect import LAUNCH
 from outbox_core.engine.model.outcomes import RunRecord
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.documents import raw, readable
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
-from outbox_core.stores.mongo.documents import raw, readable
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import BY_ID
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

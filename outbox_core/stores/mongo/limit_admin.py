@@ -21,13 +21,13 @@ from outbox_core.engine.limits.lines_mongo import waking
 from outbox_core.engine.limits.quotas import SHARED, limit_of
 from outbox_core.engine.model.states import LIVE, UNFINISHED, State
 from outbox_core.engine.model.stored_queues import unkeyed_queue
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import BY_ID, LIVE_STATES, STATE_INDEX
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import BY_ID, LIVE_STATES, STATE_INDEX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

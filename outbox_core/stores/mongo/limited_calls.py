@@ -18,15 +18,15 @@ from outbox_core.engine.limits.lines_mongo import IS_PARKED
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import is_parked, named_queue, unparked_queue
+from outbox_core.engine.mongo.client import TOLERANT, estimated_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import CLAIM_ORDER
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.transitions_codec import FIRST_DATE
 from outbox_core.store import DueLine
-from outbox_core.stores.mongo.client import TOLERANT, estimated_now
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import CLAIM_ORDER
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping

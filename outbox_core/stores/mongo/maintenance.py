@@ -17,6 +17,9 @@ from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import LIVE, UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT, estimated_now, is_stand_in, server_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.engine.store.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.engine.store.due_queues import DueQueues, distinct_values
 from outbox_core.engine.store.effects_codec import EFFECTS, revocation_times
@@ -27,9 +30,6 @@ from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
 from outbox_core.stores.mongo.audit import AUDIT
-from outbox_core.stores.mongo.client import TOLERANT, estimated_now, is_stand_in, server_now
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.stores.mongo.lifecycle.due import due_consumers
 from outbox_core.stores.mongo.retention import MongoRetention
 from outbox_core.stores.mongo.schema import apply_steps, pending_steps

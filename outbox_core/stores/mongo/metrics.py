@@ -21,6 +21,11 @@ from outbox_core.engine.limits.limiters_mongo import MongoLimiters
 from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.engine.model.states import LIVE, State
 from outbox_core.engine.model.stored_queues import ENDPOINT, broker_queue, is_left_queue, is_separate, limiter_key
+from outbox_core.engine.mongo.client import TOLERANT, estimated_now, server_now
+from outbox_core.engine.mongo.decoding import prefix_range
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.features import lacks_index
+from outbox_core.engine.mongo.indexes import LIVE_STATES, STATE_INDEX
 from outbox_core.engine.pauses.pauses_codec import PAUSES
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.joins import aggregate_given
@@ -29,7 +34,6 @@ from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW, before_n
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.store import DueLine, QueueDemand
-from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.codec.metrics import (
     DeadCount,
@@ -43,10 +47,6 @@ from outbox_core.stores.codec.metrics import (
     summarized,
 )
 from outbox_core.stores.codec.task_runs import TOTALS, Period, activity_increments, total_increments, totals_of
-from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.features import lacks_index
-from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.limited_calls import MongoLimitedCalls
 from outbox_core.stores.mongo.schema import pending_steps
 from outbox_core.stores.mongo.task_counts import TaskCounter

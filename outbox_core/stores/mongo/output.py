@@ -16,17 +16,17 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_values import StoredValue
 from outbox_core.engine.model.streams import STREAM, stored_stream_of
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now, is_stand_in
+from outbox_core.engine.mongo.decoding import prefix_range
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.results_codec import RESULTS, tasks_filter
 from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.engine.workflows.places import Place, stored_place
 from outbox_core.errors import UnstorableRowError
-from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.output import OUTPUT, decode_page, page_document, page_id, position_of
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now, is_stand_in
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.task_data.base import SCAN_S
 from outbox_core.tasks.output.model import End, Plan, Position, Progress, progress_of
 from outbox_core.tasks.output.streams import owner_of

@@ -8,11 +8,11 @@ from outbox_core.common.ids import is_id
 from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import LIVE_STATES
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.transitions_codec import FIRST_DATE
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import LIVE_STATES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

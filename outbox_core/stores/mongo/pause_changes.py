@@ -8,6 +8,10 @@ from pymongo import ReturnDocument
 
 from outbox_core.common.ids import ALL_TENANTS, TASKS, is_id, join_key
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import insert_all
+from outbox_core.engine.mongo.transactions import session_of, transacted
 from outbox_core.engine.pauses.pauses_codec import (
     IS_OVER,
     PAUSES,
@@ -34,10 +38,6 @@ from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import InvariantError, SubscriptionNotFoundError
 from outbox_core.stores.codec.lifecycle import CURSORS
 from outbox_core.stores.mongo.audit import audited, write_audit
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.transactions import session_of, transacted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -50,9 +50,9 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.mongo.inserts import Rejection
+    from outbox_core.engine.mongo.transactions import MongoTransactions
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.stores.mongo.inserts import Rejection
-    from outbox_core.stores.mongo.transactions import MongoTransactions
 
 _T = TypeVar("_T")
 

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 import pymongo
 from pymongo.errors import OperationFailure
 
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT
+from outbox_core.engine.mongo.errors import REFUSALS, translated
+from outbox_core.engine.mongo.transactions import MongoTransactions
 from outbox_core.engine.store.transitions_codec import NOW
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT
-from outbox_core.stores.mongo.errors import REFUSALS, translated
-from outbox_core.stores.mongo.transactions import MongoTransactions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

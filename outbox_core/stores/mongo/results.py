@@ -8,6 +8,9 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_values import StoredValue
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.results_codec import (
     FORGET,
@@ -17,9 +20,6 @@ from outbox_core.engine.store.results_codec import (
     tasks_filter,
     value_document,
 )
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.matches import MongoMatches
 from outbox_core.tasks.states import NEVER_FINISHED
 

@@ -14,12 +14,12 @@ from outbox_core.common.ids import dead_event_key, is_id, join_key, split_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.system import SystemClock
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.decoding import prefix_range
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.transitions_codec import NOW
-from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import MongoEventSearch
-from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.run_records import MongoRunRecords
 from outbox_core.stores.mongo.subscriptions import SubscriptionHistory
 from outbox_core.stores.mongo.task_data.chord_bodies import chords_to_review

@@ -13,16 +13,16 @@ from outbox_core.engine.model.matches import call_id_of
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.outcomes import ENQUEUED
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.engine.store.results_codec import RESULTS
 from outbox_core.engine.store.runs_codec import LAUNCHED, split_launch_id
 from outbox_core.engine.store.transitions_codec import NOW, own_entry
 from outbox_core.events.run_records import StoredRun
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import called_task_id
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import BY_ID
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

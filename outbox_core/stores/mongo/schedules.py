@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id, join_key
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import InvalidInputError
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.inserts import insert_all
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

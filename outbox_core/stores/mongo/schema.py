@@ -31,12 +31,12 @@ from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import BOARD, LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.states import LIVE, UNFINISHED, State
 from outbox_core.engine.model.workers import WORKER_TTL
+from outbox_core.engine.mongo.errors import REFUSALS, translated
+from outbox_core.engine.mongo.features import require_fit, required_features
 from outbox_core.engine.store.sweep_codec import MAY_NEED_UNDO, UNDO_CHECKED
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
 from outbox_core.stores.codec.tag_indexes import BY_TAG, DUE_BY_TAG, STATES_BY_INDEX, tagged_in
-from outbox_core.stores.mongo.errors import REFUSALS, translated
-from outbox_core.stores.mongo.features import require_fit, required_features
 from outbox_core.stores.mongo.index_builds import read_indexes
 from outbox_core.stores.mongo.schema_changes import SchemaChanges
 from outbox_core.tasks.states import TaskState

@@ -22,8 +22,8 @@ from pymongo.errors import OperationFailure, PyMongoError
 
 from outbox_core.common.background import in_background
 from outbox_core.common.system import SystemClock
+from outbox_core.engine.mongo.errors import LOCK_TIMEOUT, REFUSALS
 from outbox_core.stores.mongo import index_builds
-from outbox_core.stores.mongo.errors import LOCK_TIMEOUT, REFUSALS
 from outbox_core.stores.mongo.schema_lease import SchemaLease
 
 if TYPE_CHECKING:

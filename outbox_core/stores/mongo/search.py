@@ -14,6 +14,11 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.effect import PROJECTION, TASK
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.documents import ids_of, raw, readable
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import COUNT_S, STATE_INDEX
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
 from outbox_core.stores.codec.tasks import (
@@ -27,11 +32,6 @@ from outbox_core.stores.codec.tasks import (
     time_field,
 )
 from outbox_core.stores.mongo.claimed import read_claimed
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.documents import ids_of, raw, readable
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import COUNT_S, STATE_INDEX
 from outbox_core.stores.mongo.launches import read_recent_launches
 from outbox_core.stores.mongo.matches import MongoMatches
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, ScanExtent, TaskPosition

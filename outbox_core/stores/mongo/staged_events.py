@@ -16,18 +16,18 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import EVENTS_KEY
 from outbox_core.engine.keys.staged_codec import first_batch, next_positions, relayed_update, unstage_update
 from outbox_core.engine.model.states import RELAY_STAGED, UNSTAGE, State
+from outbox_core.engine.mongo.client import LINEARIZABLE, LOCAL, TOLERANT
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.features import lacks_index
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import insert_all, insert_in_order
+from outbox_core.engine.mongo.transactions import collection_in, session_of, take_snapshot
 from outbox_core.engine.store.effects_codec import EFFECTS, task_document
 from outbox_core.engine.store.transitions_codec import NOW, edge_filter
 from outbox_core.errors import InvalidInputError, InvariantError, TransientError
 from outbox_core.events.store import Allocation, StagedEvent, Stop
 from outbox_core.stores.codec.events import decode_allocation, encode_event
-from outbox_core.stores.mongo.client import LINEARIZABLE, LOCAL, TOLERANT
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.events import MOVED, allocating, update_counter
-from outbox_core.stores.mongo.features import lacks_index
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.inserts import insert_all, insert_in_order
-from outbox_core.stores.mongo.transactions import collection_in, session_of, take_snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -12,11 +12,11 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.effect import LAUNCH
 from outbox_core.engine.model.outcomes import ENQUEUED
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.client import TOLERANT, server_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.stores.mongo.admin import COLLECTIONS
-from outbox_core.stores.mongo.client import TOLERANT, server_now
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -19,11 +19,11 @@ from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.engine.limits.limiters_mongo import MongoLimiters
 from outbox_core.engine.limits.lines_mongo import MongoLines
 from outbox_core.engine.limits.survey_mongo import MongoSurveys
+from outbox_core.engine.mongo.sessions import CallersSessions
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.engine.store.workers import MongoWorkers
 from outbox_core.errors import InvariantError
 from outbox_core.stores.mongo.relay_session import TransactionsWithRelays
-from outbox_core.stores.mongo.sessions import CallersSessions
 from outbox_core.tasks.output.flushing import Flusher
 from outbox_core.tasks.output.polling import OutputPoller
 from outbox_core.tasks.parameters import KnownParameters
@@ -258,9 +258,9 @@ def import_all_parts() -> None:
     A later import could be interrupted by a time limit, or load the code of a newer release. Forked processes inherit
     the cache, so they do not list the folder again.
     """
-    package = import_module(__package__)
-    for module in walk_packages(package.__path__, f"{package.__name__}."):
-        import_module(module.name)
+    for package in map(import_module, (__package__, "outbox_core.engine.mongo")):
+        for module in walk_packages(package.__path__, f"{package.__name__}."):
+            import_module(module.name)
 
 
 def _free_locks() -> None:

@@ -11,6 +11,10 @@ from bson.raw_bson import RawBSONDocument
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import ALL_TENANTS, join_key, require_own
+from outbox_core.engine.mongo.decoding import document_id, prefix_range, why_invalid
+from outbox_core.engine.mongo.documents import decode, decode_leniently, raw
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.pauses.scopes import BOT_MARKS
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
@@ -24,17 +28,13 @@ from outbox_core.events.subscriptions import (
     require_readable,
     with_all_tenants,
 )
-from outbox_core.stores.codec.base import document_id, prefix_range, why_invalid
 from outbox_core.stores.codec.events import (
     encode_horizon,
     encode_subscription,
     readable_subscriptions,
     subscription_or_error,
 )
-from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.endpoints import release_deliveries
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.indexes import BY_ID
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -9,15 +9,15 @@ from pymongo import UpdateOne
 
 from outbox_core.common.ids import is_id
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT, database_of
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import insert_all
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.polling import SCHEDULES
 from outbox_core.engine.store.transitions_codec import FIRST_DATE
 from outbox_core.errors import InvalidInputError
-from outbox_core.stores.mongo.client import TOLERANT, database_of
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

@@ -15,18 +15,18 @@ from outbox_core.engine.limits.limiters_codec import OPERATED
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.decoding import prefix_range
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.engine.store.effects_codec import EFFECTS, REVOCATIONS, RUNS
 from outbox_core.engine.store.results_codec import RESULTS, result_key
 from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.engine.workflows.ending import FORGET_RESULTS
 from outbox_core.engine.workflows.undos import UNDO
-from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.output import OUTPUT
 from outbox_core.stores.mongo.audit import AUDIT
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import WITHOUT_CONTENT
-from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.stores.mongo.schema import STEPS
 from outbox_core.stores.mongo.task_data.base import SCAN_S, of_tenant
 from outbox_core.stores.mongo.task_data.erasing import forget_failures

@@ -10,9 +10,9 @@ from bson import ObjectId
 from pymongo.errors import OperationFailure, PyMongoError
 
 from outbox_core.admin.write_refusals import WriteRefusal
+from outbox_core.engine.mongo.client import DURABLE, LINEARIZABLE, is_stand_in
+from outbox_core.engine.mongo.errors import as_outbox_error, is_contention, translated
 from outbox_core.errors import AccessDeniedError
-from outbox_core.stores.mongo.client import DURABLE, LINEARIZABLE, is_stand_in
-from outbox_core.stores.mongo.errors import as_outbox_error, is_contention, translated
 
 if TYPE_CHECKING:
     from pymongo.database import Database

@@ -9,10 +9,10 @@ from __future__ import annotations
 from datetime import UTC
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.mongo.decoding import why_invalid
 from outbox_core.lifecycle.events import EVENT_TYPES, PAYLOAD_VERSION, LifecycleEvent, PriorStatus, UnreadableEvent
 from outbox_core.lifecycle.store import StreamPage
 from outbox_core.stores.codec import lifecycle as codec
-from outbox_core.stores.codec.base import why_invalid
 
 if TYPE_CHECKING:
     from datetime import timedelta

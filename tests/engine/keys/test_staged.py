@@ -168,7 +168,7 @@ def test_a_transaction_that_can_see_anothers_writes_has_the_later_position(app, 
 
 
 def test_a_key_that_another_release_has_locked_makes_the_transaction_run_again(app, site, begin, monkeypatch):
-    monkeypatch.setattr("outbox_core.stores.mongo.transactions.BLOCKED_WRITE_TIME", timedelta(milliseconds=200))
+    monkeypatch.setattr("outbox_core.engine.mongo.transactions.BLOCKED_WRITE_TIME", timedelta(milliseconds=200))
     task = site.task(unique_key=None, ordering_key=one_key)
     task.delay()
     with begin() as holder, begin() as session:

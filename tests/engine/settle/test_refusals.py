@@ -7,9 +7,9 @@ from pymongo.errors import BulkWriteError, OperationFailure
 
 from outbox_core import Batch
 from outbox_core.dev.servers import CACHE_GB
+from outbox_core.engine.mongo.errors import as_outbox_error
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.errors import TooLargeForCacheError, TransientError, UnstorableRowError, WriteConflictError
-from outbox_core.stores.mongo.errors import as_outbox_error
 from tests.tasks.flows import Flows
 
 pytestmark = pytest.mark.promise("E59")

@@ -5,9 +5,9 @@ from unittest.mock import patch
 
 from pymongo.client_session import TransactionOptions
 
+from outbox_core.engine.mongo import sessions
 from outbox_core.stores.memory import driver
 from outbox_core.stores.memory.sessions import NoSessions
-from outbox_core.stores.mongo import sessions
 
 
 class Session(driver.Session):

@@ -167,7 +167,7 @@ class Simulation:
         """Let processes estimate the server's time without a command in the block, as they do with MongoDB."""
         for name in _READING_TIME:  # One that is first imported in the block would keep this simulation's clock.
             import_module(f"outbox_core.{name}")
-        return patch("outbox_core.stores.mongo.client.server_now", lambda _database: self.scheduler.now())
+        return patch("outbox_core.engine.mongo.client.server_now", lambda _database: self.scheduler.now())
 
     def require_rest(self):
         self.run_to_rest()
@@ -186,7 +186,7 @@ def simulated(seed=0, chances=None, limits=None):
             module = import_module(f"outbox_core.{name}")
             used = {key: value for key, value in replacements.items() if hasattr(module, key)}
             stack.enter_context(patch.multiple(module, **used))
-        stack.enter_context(patch("outbox_core.stores.mongo.transactions.time", scheduler))
+        stack.enter_context(patch("outbox_core.engine.mongo.transactions.time", scheduler))
         stack.callback(random.setstate, random.getstate())
         random.seed(seed)
         stack.enter_context(patch.object(task_id, "__defaults__", (simulation.entropy.uuid,)))

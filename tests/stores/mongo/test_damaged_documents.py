@@ -13,12 +13,12 @@ from bson.decimal128 import Decimal128
 from bson.raw_bson import RawBSONDocument
 
 from outbox_core.boards.api import Boards
+from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import InvariantError, TransientError
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.dead_letters import whole_letter
-from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.worker.upkeep.ticks import repair_undrained
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import claim, materialize, subscription

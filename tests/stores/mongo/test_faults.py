@@ -14,6 +14,7 @@ import pytest
 from pymongo.errors import AutoReconnect
 
 from outbox_core.common.ids import join_key
+from outbox_core.engine.mongo.client import database_of
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.errors import InvalidInputError, TransientError
@@ -22,7 +23,6 @@ from outbox_core.events.bots import Bot
 from outbox_core.events.drain import Step, drain_tenant
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.stores.mongo.client import database_of
 from tests.harness.base import ACME
 from tests.harness.examples import claim, ids_of, materialize, new_event, subscription
 from tests.harness.on_mongo import MongoHarness

@@ -10,10 +10,10 @@ from pymongo.errors import AutoReconnect, NetworkTimeout, OperationFailure, PyMo
 from pymongo.read_preferences import Primary
 
 from outbox_core.common.limits import Limits
+from outbox_core.engine.mongo.client import connect
+from outbox_core.engine.mongo.errors import as_outbox_error
+from outbox_core.engine.mongo.transactions import MongoTransaction
 from outbox_core.errors import TransientError, UnclearCommitError, UnstorableRowError
-from outbox_core.stores.mongo.client import connect
-from outbox_core.stores.mongo.errors import as_outbox_error
-from outbox_core.stores.mongo.transactions import MongoTransaction
 from tests.harness.surroundings import MovableClock
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def test_a_commit_whose_response_is_lost_is_asked_for_again_and_at_last_said_to_
     """It may have happened: to run its body again would repeat what it wrote."""
     clock = MovableClock()
     clock.freeze()
-    monkeypatch.setattr("outbox_core.stores.mongo.transactions.time", clock)
+    monkeypatch.setattr("outbox_core.engine.mongo.transactions.time", clock)
     database: Any = None
     once: Any = Unanswered(2)
     MongoTransaction(database, once, Limits()).commit()

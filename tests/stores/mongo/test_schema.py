@@ -15,6 +15,7 @@ from outbox_core.common.limits import Limits
 from outbox_core.engine.model.chunks import Chunk
 from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.engine.workflows.chords import CHECK
@@ -22,7 +23,6 @@ from outbox_core.events.store import JOURNAL_ITEMS
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.codec.tag_indexes import TAG_INDEXES
 from outbox_core.stores.mongo import schema
-from outbox_core.stores.mongo.client import connect
 from outbox_core.stores.mongo.schema import STEPS, apply_steps, pending_steps
 from outbox_core.tasks.output.model import End, Page, Position
 from outbox_core.telemetry.meters import Raised

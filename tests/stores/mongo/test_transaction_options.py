@@ -10,9 +10,9 @@ from pymongo import MongoClient
 from pymongo.read_preferences import Primary
 
 from outbox_core.common.limits import Limits
-from outbox_core.stores.mongo.client import connect
-from outbox_core.stores.mongo.locks import can_update
-from outbox_core.stores.mongo.sessions import transaction_options
+from outbox_core.engine.mongo.client import connect
+from outbox_core.engine.mongo.locks import can_update
+from outbox_core.engine.mongo.sessions import transaction_options
 from outbox_core.stores.mongo.store import MongoStore
 from tests.harness.surroundings import CountingEntropy, MovableClock
 

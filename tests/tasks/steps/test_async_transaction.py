@@ -12,10 +12,10 @@ from pymongo.errors import DuplicateKeyError, PyMongoError
 
 from outbox_core import InvalidInputError, Match
 from outbox_core.dev import EmbeddedMongo
+from outbox_core.engine.mongo.inserts import insert_all
+from outbox_core.engine.mongo.transactions import MongoTransaction
 from outbox_core.engine.run.running import current_transaction
 from outbox_core.errors import UnclearCommitError
-from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.transactions import MongoTransaction
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.steps.stored import StoredStepLog
 from tests.cluster.failpoints import failing, write_concern_error

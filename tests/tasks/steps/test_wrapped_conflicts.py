@@ -8,8 +8,8 @@ from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKeyError, OperationFailure, PyMongoError
 
 from outbox_core import ContentionError, InvalidInputError
+from outbox_core.engine.mongo.errors import conflict_in
 from outbox_core.engine.run.running import current_transaction
-from outbox_core.stores.mongo.errors import conflict_in
 from tests.tasks.steps.test_async_transaction import on_mongo, only, shop  # noqa: F401 - a fixture
 from tests.waiting import wait_until
 

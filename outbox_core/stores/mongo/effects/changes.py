@@ -28,6 +28,14 @@ from outbox_core.engine.model.effect import (
 from outbox_core.engine.model.matches import call_id_of
 from outbox_core.engine.model.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.decoding import (
+    document_id,
+)
+from outbox_core.engine.mongo.documents import ids_of, raw, readable
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import insert_all
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, effect_document
 from outbox_core.engine.store.relatives import stop_marks
@@ -37,15 +45,7 @@ from outbox_core.engine.workflows.steps import FailedSteps
 from outbox_core.engine.workflows.steps_codec import CONTINUED
 from outbox_core.errors import ContentionError
 from outbox_core.stores.codec.audit import audit_document
-from outbox_core.stores.codec.base import (
-    document_id,
-)
 from outbox_core.stores.mongo.audit import audited, write_audits
-from outbox_core.stores.mongo.documents import ids_of, raw, readable
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -12,18 +12,18 @@ from outbox_core.engine.model.order import EffectPosition, in_ms, parse_position
 from outbox_core.engine.model.repeats import launch_id_range
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.store.base import READ_BATCH, EffectCollections
-from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
-from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
-from outbox_core.store import FINISHED_AT
-from outbox_core.stores.codec.base import (
+from outbox_core.engine.mongo.decoding import (
     StoredAttributes,
     document_id,
     prefix_range,
 )
+from outbox_core.engine.mongo.documents import whole_number
+from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
+from outbox_core.engine.store.base import READ_BATCH, EffectCollections
+from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
+from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
+from outbox_core.store import FINISHED_AT
 from outbox_core.stores.codec.tasks import of_subscription
-from outbox_core.stores.mongo.documents import whole_number
-from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -12,15 +12,15 @@ from outbox_core.common.ids import TASKS, join_key
 from outbox_core.engine.limits.limiters_mongo import MongoLimiters
 from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.documents import raw, readable
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import COUNT_S, LIVE_STATES, STATE_INDEX
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
 from outbox_core.errors import EffectNotFoundError
 from outbox_core.stores.codec.tasks import of_subscription
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
-from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.effects.changes import DEAD_EVENTS, NO_DEAD_EVENTS
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import COUNT_S, LIVE_STATES, STATE_INDEX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -14,6 +14,10 @@ from pymongo import ReturnDocument
 
 from outbox_core.admin.dead_letters import LetterKind
 from outbox_core.common.ids import join_key
+from outbox_core.engine.mongo.documents import raw, whole_number
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.transactions import session_of, transacted
 from outbox_core.engine.pauses.pauses_codec import PAUSES
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.store.joins import aggregate_given
@@ -23,14 +27,10 @@ from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState, own_n
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.mongo.audit import audited, fresh_key, write_audit
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
-from outbox_core.stores.mongo.documents import raw, whole_number
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.lifecycle.documents import POLLABLE, decode_consumer, lease_expired, written_at
 from outbox_core.stores.mongo.lifecycle.stream import head_of, read_head
 from outbox_core.stores.mongo.lifecycle.updates import DUE_NOW, OPEN_STATES, setting
 from outbox_core.stores.mongo.pause_changes import write_pause, write_resumption
-from outbox_core.stores.mongo.transactions import session_of, transacted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -44,9 +44,9 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.mongo.transactions import MongoTransactions
     from outbox_core.lifecycle.consumers import Consumer
     from outbox_core.stores.mongo.lifecycle.updates import Filter, Pipeline
-    from outbox_core.stores.mongo.transactions import MongoTransactions
 
 _T = TypeVar("_T")
 

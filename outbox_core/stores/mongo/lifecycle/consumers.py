@@ -7,6 +7,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id, join_key, require_id
+from outbox_core.engine.mongo.decoding import why_invalid
+from outbox_core.engine.mongo.documents import decode, readable
 from outbox_core.engine.pauses.scopes import AUDIT_PAUSED, AUDIT_RESUMED
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import ContentionError, DefinitiveError, InvariantError, LeaseLostError, LetterNotFoundError
@@ -14,9 +16,7 @@ from outbox_core.lifecycle import states
 from outbox_core.lifecycle.consumers import Lease, LetterState, lag, require_active, require_registered, resume_after
 from outbox_core.lifecycle.events import LifecycleEvent
 from outbox_core.lifecycle.states import MAX_FAILURE_CLASS_CHARS, MAX_WHY_CHARS
-from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.lifecycle import damaged_letter, event_document, letter_detail, letter_of
-from outbox_core.stores.mongo.documents import decode, readable
 from outbox_core.stores.mongo.lifecycle.commands import ConsumerAudit, ConsumerCommands
 from outbox_core.stores.mongo.lifecycle.updates import (
     DUE_NOW,

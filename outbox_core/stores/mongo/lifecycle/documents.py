@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from bson.datetime_ms import DatetimeMS
 
+from outbox_core.engine.mongo.client import CODEC
+from outbox_core.engine.mongo.decoding import why_invalid
+from outbox_core.engine.mongo.documents import decode, decode_leniently
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import InvariantError
-from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.lifecycle import consumer_of, damaged_consumer, entry_of, unreadable_entry
-from outbox_core.stores.mongo.client import CODEC
-from outbox_core.stores.mongo.documents import decode, decode_leniently
 from outbox_core.stores.mongo.lifecycle.updates import from_now
 
 if TYPE_CHECKING:

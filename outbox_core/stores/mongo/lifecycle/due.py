@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 import pymongo
 from bson import ObjectId
 
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.lifecycle.documents import POLLABLE, lease_expired
 from outbox_core.stores.mongo.lifecycle.updates import from_now
 

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any
 from pymongo import ReturnDocument
 
 from outbox_core.common.ids import join_key
+from outbox_core.engine.mongo.decoding import StoredDocument, Time, Whole, why_invalid
+from outbox_core.engine.mongo.documents import decode_leniently, raw, whole_number
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.inserts import insert_all
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import EventConflictError, UnstorableRowError
 from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, event_type, numbered
 from outbox_core.lifecycle.store import StreamPage
-from outbox_core.stores.codec.base import StoredDocument, Time, Whole, why_invalid
 from outbox_core.stores.codec.lifecycle import OUTBOX, SEQUENCES, damaged_counter, event_document
-from outbox_core.stores.mongo.documents import decode_leniently, raw, whole_number
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.lifecycle.documents import decode_entry
-from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

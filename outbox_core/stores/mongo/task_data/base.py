@@ -15,12 +15,12 @@ from outbox_core.engine.model.causes import SOURCE
 from outbox_core.engine.model.chunks import is_large, listed_chunks
 from outbox_core.engine.model.effect import STORE_CALLS
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.store.chunks import CHUNKS
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.engine.workflows.paths_codec import PATH_FIELDS
 from outbox_core.stores.codec.erasure import ERASED_MESSAGE
-from outbox_core.stores.mongo.client import TOLERANT
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

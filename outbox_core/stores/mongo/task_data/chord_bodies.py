@@ -15,12 +15,12 @@ from outbox_core.common.limits import DONE_TTL, MAX_COMMAND_ROWS, SHORTEST_RETEN
 from outbox_core.common.pages import pages_of
 from outbox_core.common.payload import stored_ids, stored_time
 from outbox_core.engine.model.states import UNFINISHED, State
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import CHUNKS
 from outbox_core.engine.workflows.chords_codec import CHORDS, chord_key
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.task_data.needed import NeededTasks
 
 if TYPE_CHECKING:

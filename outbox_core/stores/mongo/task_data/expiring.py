@@ -9,14 +9,14 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.effect import STORE_CALLS
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.workflows.stand_ins import KEPT_AS
 from outbox_core.engine.workflows.undo_data import UNDONE_RENEWAL
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
-from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.task_data.base import DONE, ERASE, TaskCollections
 
 if TYPE_CHECKING:

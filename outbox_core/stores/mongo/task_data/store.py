@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import moved_queue, unparked_queue
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.queues_codec import one_queue
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.task_data.base import DONE
 from outbox_core.stores.mongo.task_data.chord_bodies import ChordBodies
 from outbox_core.stores.mongo.task_data.erasing import ErasingTasks

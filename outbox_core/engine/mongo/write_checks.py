@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _CHANGES_OF_DATA = frozenset({"insert", "update", "delete", "findAndModify", "bulkWrite"})
-_STORES = ("outbox_core.stores.", "outbox_core.engine.store.")
-_HOOKS = frozenset({__name__, "outbox_core.stores.mongo.internals"})
+_STORES = ("outbox_core.stores.", "outbox_core.engine.mongo.", "outbox_core.engine.store.")
+_HOOKS = frozenset({__name__, "outbox_core.engine.mongo.internals"})
 
 
 def checked_write(client: object, session: object, operation: str, write: Callable[[], Any]) -> Any:  # noqa: ANN401

@@ -14,7 +14,7 @@ from pymongo import MongoClient, UpdateMany, UpdateOne, _csot
 from pymongo.errors import AutoReconnect, OperationFailure, ServerSelectionTimeoutError
 
 from outbox_core.common.wait_budget import allowed_wait, counted_wait, has_budget, is_spent, renew_budget
-from outbox_core.stores.mongo.errors import is_lock_timeout, refusals_in
+from outbox_core.engine.mongo.errors import is_lock_timeout, refusals_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

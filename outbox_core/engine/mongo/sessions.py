@@ -25,10 +25,10 @@ from pymongo.write_concern import WriteConcern
 from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.process import PerProcess
 from outbox_core.common.wait_budget import queued
+from outbox_core.engine.mongo.errors import REFUSALS, translated
+from outbox_core.engine.mongo.internals import options_of, set_write_concern
+from outbox_core.engine.mongo.same_cluster import require_same_cluster
 from outbox_core.errors import ConfigurationError, InvalidInputError
-from outbox_core.stores.mongo.errors import REFUSALS, translated
-from outbox_core.stores.mongo.internals import options_of, set_write_concern
-from outbox_core.stores.mongo.same_cluster import require_same_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

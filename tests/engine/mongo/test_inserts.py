@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from pymongo.errors import AutoReconnect, BulkWriteError
 
+from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.errors import ContentionError, TransientError
-from outbox_core.stores.mongo.inserts import insert_all
 
 DOCUMENTS: list[dict[str, Any]] = [{"_id": name} for name in "abc"]
 DUPLICATE = {"index": 1, "code": 11000, "keyPattern": {"_id": 1}, "errmsg": "duplicate"}

@@ -26,6 +26,8 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.limits import Limits
 from outbox_core.dev.servers import HOST
+from outbox_core.engine.mongo.client import connect
+from outbox_core.engine.mongo.errors import DRIVER_ERRORS, as_outbox_error
 from outbox_core.errors import (
     AccessDeniedError,
     TransientError,
@@ -34,8 +36,6 @@ from outbox_core.errors import (
     WriteConflictError,
 )
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.stores.mongo.client import connect
-from outbox_core.stores.mongo.errors import DRIVER_ERRORS, as_outbox_error
 from tests.cluster.failpoints import NETWORK_ERROR, failing, refused, write_concern_error
 from tests.cluster.proxy import Proxy, ProxyThread
 from tests.harness.examples import new_event

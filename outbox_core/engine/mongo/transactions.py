@@ -12,18 +12,8 @@ from pymongo.read_preferences import Primary
 
 from outbox_core.common.limits import BLOCKED_WRITE_TIME
 from outbox_core.common.wait_budget import allowed_wait, reserve_pause
-from outbox_core.engine.run.replaying import refuse_replayed_write
-from outbox_core.errors import (
-    ContentionError,
-    EventConflictError,
-    InvalidInputError,
-    InvariantError,
-    TransientError,
-    UnclearCommitError,
-    UnreachableError,
-)
-from outbox_core.stores.mongo.client import DURABLE, database_of
-from outbox_core.stores.mongo.errors import (
+from outbox_core.engine.mongo.client import DURABLE, database_of
+from outbox_core.engine.mongo.errors import (
     DRIVER_ERRORS,
     RunAgainError,
     as_outbox_error,
@@ -35,8 +25,18 @@ from outbox_core.stores.mongo.errors import (
     translated,
     was_already_aborted,
 )
-from outbox_core.stores.mongo.internals import TransactionEnd, is_committed, is_starting, noting_refusals
-from outbox_core.stores.mongo.sessions import in_thread, transaction_options, unwrapped
+from outbox_core.engine.mongo.internals import TransactionEnd, is_committed, is_starting, noting_refusals
+from outbox_core.engine.mongo.sessions import in_thread, transaction_options, unwrapped
+from outbox_core.engine.run.replaying import refuse_replayed_write
+from outbox_core.errors import (
+    ContentionError,
+    EventConflictError,
+    InvalidInputError,
+    InvariantError,
+    TransientError,
+    UnclearCommitError,
+    UnreachableError,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
-    from outbox_core.stores.mongo.sessions import CallersSessions
+    from outbox_core.engine.mongo.sessions import CallersSessions
 
 _T = TypeVar("_T")
 

@@ -13,10 +13,10 @@ from uuid import uuid4
 from pymongo.errors import OperationFailure
 
 from outbox_core.engine.model.stored_values import StoredValue
+from outbox_core.engine.mongo.client import LOCAL, database_of, estimated_now
+from outbox_core.engine.mongo.errors import REFUSALS, translated
 from outbox_core.engine.store.results_codec import RESULTS, value_document
 from outbox_core.errors import InvalidInputError
-from outbox_core.stores.mongo.client import LOCAL, database_of, estimated_now
-from outbox_core.stores.mongo.errors import REFUSALS, translated
 
 if TYPE_CHECKING:
     from pymongo import MongoClient

@@ -16,12 +16,12 @@ from pymongo import WriteConcern
 from pymongo.read_preferences import Primary
 
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.client import LOCAL
+from outbox_core.engine.mongo.errors import has_timed_out, translated
+from outbox_core.engine.mongo.indexes import BY_ID, CLAIM_ORDER
+from outbox_core.engine.mongo.inserts import insert_all
+from outbox_core.engine.mongo.internals import note_aborted
 from outbox_core.errors import ContentionError, TransientError, WriteConflictError
-from outbox_core.stores.mongo.client import LOCAL
-from outbox_core.stores.mongo.errors import has_timed_out, translated
-from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER
-from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.internals import note_aborted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from pymongo.errors import OperationFailure
 
+from outbox_core.engine.mongo.client import NOT_A_REPLICA_SET, is_stand_in
+from outbox_core.engine.mongo.errors import REFUSALS, translated
 from outbox_core.engine.store.joins import aggregate_given
 from outbox_core.errors import ConfigurationError, TransientError
-from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET, is_stand_in
-from outbox_core.stores.mongo.errors import REFUSALS, translated
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

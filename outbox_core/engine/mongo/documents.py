@@ -13,7 +13,7 @@ from bson.decimal128 import Decimal128
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
-from outbox_core.stores.mongo.client import CODEC
+from outbox_core.engine.mongo.client import CODEC
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -21,10 +21,10 @@ from pymongo.uri_parser import parse_uri, split_options
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.system import SystemClock
+from outbox_core.engine.mongo.errors import NothingListensError, translated
+from outbox_core.engine.mongo.internals import Client
+from outbox_core.engine.mongo.write_checks import checked_write
 from outbox_core.errors import ConfigurationError
-from outbox_core.stores.mongo.errors import NothingListensError, translated
-from outbox_core.stores.mongo.internals import Client
-from outbox_core.stores.mongo.write_checks import checked_write
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -17,7 +17,7 @@ from pymongo import AsyncMongoClient, MongoClient
 from outbox_core import DurableTask, InvalidInputError, OutboxWarning, install
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
-from outbox_core.stores.mongo import same_cluster
+from outbox_core.engine.mongo import same_cluster
 from tests.deploy.test_shards import Member
 from tests.stores.mongo.test_database_access import admin  # noqa: F401 - a fixture
 from tests.tasks.deployment import free_ports

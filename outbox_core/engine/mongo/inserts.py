@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError
 
-from outbox_core.errors import InvalidInputError, TransientError
-from outbox_core.stores.mongo.errors import (
+from outbox_core.engine.mongo.errors import (
     DUPLICATE_KEY,
     as_outbox_error,
     is_contention,
@@ -17,7 +16,8 @@ from outbox_core.stores.mongo.errors import (
     server_error,
     translated,
 )
-from outbox_core.stores.mongo.internals import forget_refusals
+from outbox_core.engine.mongo.internals import forget_refusals
+from outbox_core.errors import InvalidInputError, TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
