@@ -11,8 +11,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import time_machine
 
-from outbox_core import OutboxWarning, testing_clock
+from outbox_core import OutboxWarning
 from outbox_core.testing import OutboxTest
+from outbox_core.testing.clock import _report_missing_library
 from tests.tasks.kit_apps import installed_app
 
 PAST = datetime(2001, 2, 3, tzinfo=UTC)
@@ -138,7 +139,7 @@ def test_a_test_that_controls_the_time_keeps_it_unless_it_asks(app):
 @pytest.mark.parametrize("action", ["always", "error"])
 def test_a_missing_library_is_reported_once(app, monkeypatch, caplog, action):
     monkeypatch.setitem(sys.modules, "time_machine", None)
-    testing_clock._report_missing_library.cache_clear()
+    _report_missing_library.cache_clear()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter(action, OutboxWarning)
         for _ in range(2):

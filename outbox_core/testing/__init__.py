@@ -8,8 +8,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import warnings
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakSet
@@ -18,10 +17,9 @@ from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.engine.keys.staged import RELAY
-from outbox_core.engine.limits.admission import Admission
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.order import EPOCH
-from outbox_core.engine.model.states import LIVE, State
+from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.workflows.undos import UNDO
 from outbox_core.errors import ConfigurationError
@@ -30,11 +28,13 @@ from outbox_core.handlers import import_from_here, load_bots
 from outbox_core.local import LocalOutbox
 from outbox_core.settings import load_settings
 from outbox_core.tasks.periodic.syncing import EntrySync
-from outbox_core.testing_clock import KitClock
-from outbox_core.testing_sql import KitCalls
+from outbox_core.testing.clock import KitClock
+from outbox_core.testing.ran import Ran, format_effects, snapshot
+from outbox_core.testing.sql import KitCalls
+from outbox_core.testing.upcoming import call_times, is_held, observer_retries, occurrences, pause_ends, permit_times
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Container, Iterator, Mapping, Sequence
 
     from outbox_core.common.limits import Limits
     from outbox_core.events.append import Appended
@@ -43,68 +43,14 @@ if TYPE_CHECKING:
     from outbox_core.local import BotsGiven, ProjectorsGiven
     from outbox_core.operations.backfill.report import BackfillReport
     from outbox_core.tasks.running.lifespan import Factory
-    from outbox_core.testing_faults import Round
+    from outbox_core.testing.faults import Round
+
+__all__ = ["OutboxTest", "Ran"]
 
 _START = datetime(2030, 1, 1, tzinfo=UTC)
 _PAGE = 1_000
 _loaded_apps: WeakSet[Any] = WeakSet()
 """The Celery apps whose task modules a kit has imported."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Ran:
-    """A snapshot of an effect."""
-
-    effect_id: str
-    tenant: str
-    event_id: str
-    kind: str
-    sub_id: str
-    """The subscription, or "" for a projection."""
-
-    bot_id: str
-    """The bot or task, or "" for a projection."""
-
-    state: str
-    """One of pending, claimed, paused, blocked, done and failed."""
-
-    outcome: str
-    """How it ended, if it is done."""
-
-    attempts: int
-    """The number of runs that count toward the retry limit."""
-
-    claims: int
-    """The number of times that it has been claimed."""
-
-    error: str
-    """The last error."""
-
-    result: Any
-    """The bot's return value."""
-
-    due: datetime | None
-    """The time of the next run."""
-
-    @property
-    def delivered(self) -> bool:
-        """Whether the bot finished successfully."""
-        return (self.state, self.outcome) == (State.DONE, "delivered")
-
-    @property
-    def dead(self) -> bool:
-        """Whether it is a dead letter."""
-        return self.state == State.FAILED
-
-    @property
-    def waits(self) -> bool:
-        """Whether it will run again, for example after a failure or RetryLater, or because its bot is unknown."""
-        return self.state in (*LIVE, State.BLOCKED)
-
-    def __str__(self) -> str:
-        error = f", {self.error}" if self.error else ""
-        status = f"{self.state} {self.outcome}".strip()
-        return f"{self.effect_id}: {self.bot_id or self.kind} {status}, attempts={self.attempts}{error}"
 
 
 class OutboxTest:
@@ -184,7 +130,7 @@ class OutboxTest:
 
         `options` are the other arguments of `OutboxTest`.
         """
-        from outbox_core.testing_faults import rounds  # noqa: PLC0415 - tests of bots need no Celery
+        from outbox_core.testing.faults import rounds  # noqa: PLC0415 - tests of bots need no Celery
 
         if app is None:
             raise ConfigurationError("with_faults: app= must be a Celery app, because only tasks have steps")
@@ -217,13 +163,15 @@ class OutboxTest:
         if follows_clock:
             self._redirections.enter_context(self._clock.followed(is_explicit=self._real_clock is not None))
         if (app := self._app) is not None:
+            from outbox_core.testing.results import results_in_memory  # noqa: PLC0415 - tests of bots need no Celery
+
             if self._round is not None:
                 self._redirections.enter_context(self._round.applied(app.outbox_installation.tasks, self._read_effects))
             lifespan = app.outbox_installation.tasks.lifespan
             if self._lifespan is not None:
                 self._redirections.enter_context(lifespan.replaced(self._lifespan, app))
             self._redirections.enter_context(app.outbox.redirected(self.outbox))
-            self._redirections.enter_context(_results_in_memory(app))
+            self._redirections.enter_context(results_in_memory(app))
             self._redirections.callback(lifespan.leave)
             if app not in _loaded_apps:
                 app.outbox_installation.load_tasks()
@@ -330,19 +278,19 @@ class OutboxTest:
             ran = self.drain_and_run_all()
             attempted |= {effect.effect_id: effect for effect in ran}
             self._require_none_held()
-            due_times = self._due_times() + self._pause_ends()
+            due_times = self._due_times() + pause_ends(self.outbox)
             if not due_times:
                 return list(attempted.values())
             # If nothing ran, the effects that are already due are blocked. Skip to the next future one.
-            due_times += self._permit_times()
+            due_times += permit_times(self.outbox, self.now)
             due = min((due_at for due_at in due_times if ran or due_at > self.now), default=None)
             if due is None:
                 raise AssertionError(
-                    f"an effect is due but did not run; is its tenant paused?\n{_format_effects(self._all_effects())}"
+                    f"an effect is due but did not run; is its tenant paused?\n{format_effects(self._all_effects())}"
                 )
-            due = min([due, *self._occurrences()])
+            due = min([due, *occurrences(self.outbox)])
             if due > deadline:
-                raise AssertionError(f"still waiting after {within}:\n{_format_effects(self._all_effects())}")
+                raise AssertionError(f"still waiting after {within}:\n{format_effects(self._all_effects())}")
             self.advance(max(due - self.now, timedelta(0)))
 
     def run_for(self, duration: Duration) -> list[Ran]:
@@ -357,39 +305,14 @@ class OutboxTest:
             if self.now >= end:
                 return list(attempted.values())
             due_times = self._due_times(unless_held=attempted)
-            times = [*due_times, *self._permit_times(), *self._occurrences(), *self._pause_ends()]
+            times = due_times + permit_times(self.outbox, self.now)
+            times += occurrences(self.outbox) + pause_ends(self.outbox)
             times += [one.deadline_at for one in self._stored_effects() if one.has_undo and one.deadline_at]
             self.advance(min([end, *(at for at in times if at > self.now)]) - self.now)
 
     def _due_times(self, unless_held: Container[str] = ()) -> list[datetime]:
-        """Return when calls, deadlines and observers are due, without the held calls whose ids are in `unless_held`."""
-        stored = self._stored_effects()
-        effects = [one for one in stored if not (one.effect_id in unless_held and _is_held(one))]
-        deadlines = [one.deadline_at for one in stored if one.is_unfinished or one.is_continued]
-        return [*filter(None, [*map(_due, effects), *deadlines]), *self._observer_retries()]
-
-    def _observer_retries(self) -> list[datetime]:
-        automatic = {observer.consumer_id for observer in self.outbox.runtime.observers if observer.all_tenants}
-        consumers = self.outbox.twin.storage.documents("lifecycle_consumer_cursors").values()
-        failing = [one["failing"] for one in consumers if one["consumer_id"] in automatic and one.get("failing")]
-        return [one["next_attempt_at"] for one in failing if one["next_attempt_at"] > self.now]
-
-    def _permit_times(self) -> list[datetime]:
-        """Return the times at which limits will let waiting effects start."""
-        store = self.outbox.store
-        waits: list[float] = []
-        for queue, tenant_ids in store.maintenance.due_queues().items():
-            if admission := Admission.of(store, self.outbox.runtime, queue):
-                waits += map(admission.time_to_start, tenant_ids)
-        return [self.now + timedelta(seconds=wait_s) for wait_s in waits if wait_s]
-
-    def _occurrences(self) -> list[datetime]:
-        schedules = self.outbox.twin.storage.documents("schedules").values()
-        # A task's schedule is next due at `fire_at`, and an event's at `check_at`.
-        return [one.get("fire_at") or one["check_at"] for one in schedules]
-
-    def _pause_ends(self) -> list[datetime]:
-        return [pause.until for pause in self.outbox.paused() if pause.until]
+        calls = call_times(self._stored_effects(), unless_held)
+        return [*calls, *observer_retries(self.outbox, self.now)]
 
     # Queries and assertions
 
@@ -407,7 +330,7 @@ class OutboxTest:
         found = self.effects(bot_id=bot_id, sub_id=sub_id)
         if len(found) != 1:
             raise AssertionError(
-                f"one effect was expected, there are {len(found)}:\n{_format_effects(self._all_effects())}"
+                f"one effect was expected, there are {len(found)}:\n{format_effects(self._all_effects())}"
             )
         return found[0]
 
@@ -466,18 +389,18 @@ class OutboxTest:
         waiting = [effect for effect in self._all_effects() if effect.waits]
         if waiting or undrained:
             summary = f"{len(waiting)} effects are waiting; undrained tenants: {', '.join(undrained) or 'none'}"
-            raise AssertionError(f"{summary}\n{_format_effects(self._all_effects())}")
+            raise AssertionError(f"{summary}\n{format_effects(self._all_effects())}")
 
     def _require_none_held(self) -> None:
         for task in self._stored_effects():
-            if _is_held(task) and (wait := task.open_wait):
+            if is_held(task) and (wait := task.open_wait):
                 raise AssertionError(f"{task.name} is held: it reached {wait.held_at} before its wait {wait.label!r}")
 
     def _assert_count(self, target: str | NamedTask, what: str, found: Sequence[Ran], times: int) -> None:
         name = _name_of(target)
         if len(found) != times:
             raise AssertionError(
-                f"{name} {what}: {len(found)} times, not {times}\n{_format_effects(self._all_effects())}"
+                f"{name} {what}: {len(found)} times, not {times}\n{format_effects(self._all_effects())}"
             )
         if times == 0 and not self._is_known(name):
             message = f"no durable task or bot is named {name!r}; check the name, or pass the task itself"
@@ -506,7 +429,7 @@ class OutboxTest:
         storage = self.outbox.twin.storage
         with storage.lock:
             runs = storage.documents("runs")
-            return [_snapshot(one, runs.get(one.effect_id, {})) for one in effects]
+            return [snapshot(one, runs.get(one.effect_id, {})) for one in effects]
 
 
 def _load_bots(app: Any) -> None:  # noqa: ANN401 - a Celery app
@@ -544,54 +467,5 @@ def _duration(given: Duration, name: str) -> timedelta:
     return given if isinstance(given, timedelta) else as_duration(given, name)
 
 
-def _is_held(effect: StoredEffect) -> bool:
-    return bool(effect.is_suspended and effect.open_wait and effect.open_wait.held_at)
-
-
 def _awaits_called_tasks(effect: StoredEffect) -> bool:
     return effect.name == UNDO and effect.state == State.PENDING and not effect.steps
-
-
-def _due(effect: StoredEffect) -> datetime | None:
-    return effect.not_before if effect.state in LIVE else None
-
-
-def _snapshot(effect: StoredEffect, run: Mapping[str, Any]) -> Ran:
-    return Ran(
-        effect_id=effect.effect_id,
-        tenant=effect.tenant_id,
-        event_id=effect.event_id,
-        kind=effect.kind,
-        sub_id=effect.sub_id,
-        bot_id=effect.name,
-        state=str(effect.state),
-        outcome=effect.outcome,
-        attempts=effect.attempts,
-        claims=effect.claims,
-        error=effect.last_error,
-        result=run.get("result"),
-        due=_due(effect),
-    )
-
-
-def _format_effects(effects: Iterable[Ran]) -> str:
-    return "\n".join(str(effect) for effect in effects) or "there is no effect"
-
-
-@contextmanager
-def _results_in_memory(app: Any) -> Iterator[None]:  # noqa: ANN401 - a Celery app
-    """Give the app an empty in-memory result backend during the block, in every thread."""
-    from celery.backends.cache import CacheBackend  # noqa: PLC0415 - tests of bots need no Celery
-
-    from outbox_core.tasks import internals  # noqa: PLC0415 - as above
-    from outbox_core.tasks.canvas.backend import extend_backend  # noqa: PLC0415 - as above
-    from outbox_core.tasks.results import OutboxBackend  # noqa: PLC0415 - as above
-
-    internals.protect_request_stacks()
-    if (app.backend_cls or app.conf.result_backend) == "outbox":
-        backend = OutboxBackend(app)
-    else:
-        backend = CacheBackend(app, backend="memory")
-        backend.client.cache = {}
-    with internals.using_backend(app, extend_backend(backend)):
-        yield
