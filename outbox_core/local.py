@@ -18,9 +18,9 @@ from outbox_core.common.system import SystemEntropy
 from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.limits.lines import ANY_TENANT
-from outbox_core.engine.model.hints import unblock
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import is_parked
+from outbox_core.engine.store.unblocking import unblock
 from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.events.bots import Bot
 from outbox_core.events.following.followers import EventFollowers

@@ -9,6 +9,14 @@ An effect is either a call of a Celery task, or a *launch*, which gives an event
 function that subscribes, and the field `bot_id` has the name of a task or of a bot. Settings such as EFFECT_LEASE have
 their defaults in `common/limits.py`. In a Celery worker, `worker/celery/feeder.py` implements the engine's `Pool`.
 
+The engine has four floors. A file may import from its own floor and from those below it, and its innermost folder says
+which floor it is on. `make lint` checks that, and `tests/architecture/structure.py` lists the four exceptions.
+
+- Dispatch, at the top: `dispatch/`.
+- Work: `run/`, `settle/`, `limits/claiming/`, and the files beside this one.
+- Store: `mongo/`, and every folder named `store/`. There, `*_codec.py` has the stored form, and `*_mongo.py` commands.
+- Model, which does no I/O itself: `model/`, `limits/`, `keys/`, `pauses/` and `workflows/`.
+
 `tests/engine/test_alone.py` shows all of this in one page. Then follow one call through these files:
 
 1. `model/effect.py` and `model/states.py`: what is stored, and its states.
@@ -21,8 +29,7 @@ their defaults in `common/limits.py`. In a Celery worker, `worker/celery/feeder.
 8. `settle/recovery.py`: if the worker dies instead, another one makes the effect pending when its lease has expired.
 
 A first reading can skip `limits/`, `keys/`, `pauses/` and `workflows/`. They are in the engine because they share its
-writes: a permit is part of a claim, and the result of a chord's member commits together with its outcome. In those
-folders, `*_codec.py` has the stored form, and `*_mongo.py` the commands.
+writes: a permit is part of a claim, and the result of a chord's member commits together with its outcome.
 
 The test of `settle/held.py` is `tests/engine/settle/test_held.py`, and so on. `tests/engine/README.md` lists the tests
 of the files that have none of their own name. An id such as (E27) names a promise in `tests/GUARANTEES.md`.

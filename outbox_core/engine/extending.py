@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.engine.dispatch.loop import Loop
     from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.model.job import Finished, Job
     from outbox_core.engine.model.outcomes import Outcome, Rerouted
     from outbox_core.engine.model.polled import Polled
     from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.run.loop import Loop
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineGroup, EngineTenants
 

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import launch_key
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.engine.model.hints import hint_effects
 from outbox_core.engine.model.repeats import RECEIPTS_OF, REPEAT, WEBHOOK_ID, LaunchName
+from outbox_core.engine.store.unblocking import hint_effects
 from outbox_core.errors import RowsRefusedError
 from outbox_core.events.backfill_launches import first_placement
 from outbox_core.events.deliveries import Delivery, read_deliveries

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from outbox_core.common.ids import require_id
 from outbox_core.common.payload import copy_json
-from outbox_core.engine.limits.holds import HoldTime, no_limit
+from outbox_core.engine.limits.store.holds import HoldTime, no_limit
 from outbox_core.engine.model.flow import DEFAULT_RETRIES, NO_FLOW, Flow, RetryPolicy
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.limits import DIRECT_GAP_GRACE, MAX_MARKS
 from outbox_core.engine.model.effect import DEAD_EVENT
-from outbox_core.engine.model.hints import hint_effects
+from outbox_core.engine.store.unblocking import hint_effects
 from outbox_core.errors import OutboxError, RowsRefusedError, TransientError, UnreachableError
 from outbox_core.events.matching import match_events
 from outbox_core.events.model import Mark, contiguous_length, missing_between, over_age, with_mark

@@ -28,9 +28,9 @@ from outbox_core.events.webhooks import postpone_delivery
 
 if TYPE_CHECKING:
     from outbox_core.common.system import Clock
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.feature_runtime import Runtime
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.limits.holds import hold_for
 from outbox_core.engine.limits.quotas import Quota
+from outbox_core.engine.limits.store.holds import hold_for
 from outbox_core.engine.model.stored_queues import ENDPOINT
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 

@@ -13,7 +13,7 @@ from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.common.payload import result_as_json
 from outbox_core.common.tags import only_tags, without_tags
-from outbox_core.engine.limits.holds import HoldTime, hold_limit
+from outbox_core.engine.limits.store.holds import HoldTime, hold_limit
 from outbox_core.engine.model.causes import caused_by, current_cause
 from outbox_core.engine.model.effect import PROJECTION, Origin
 from outbox_core.engine.model.flow import BACKFILL_RANK, DEFAULT_RETRIES, Placement, RetryPolicy

@@ -9,10 +9,10 @@ from statistics import fmean
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits.charges import DEFAULT_COST, charge_for
+from outbox_core.engine.limits.claiming.rules import rules_digest
 from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.limits.lines import LONGEST_SLEEP
 from outbox_core.engine.limits.quotas import Quota
-from outbox_core.engine.limits.rules import rules_digest
 from outbox_core.engine.limits.turns import LimiterRef
 from outbox_core.engine.model.stored_queues import is_keyed, limiter_key, queue_label
 from outbox_core.engine.pauses.scopes import PauseKind

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.check_catalogue import Check
-from outbox_core.engine.workflows.after_error import done_after_error, failed_calls
 from outbox_core.engine.workflows.steps import require_name
+from outbox_core.engine.workflows.store.after_error import done_after_error, failed_calls
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:

@@ -10,13 +10,13 @@ from outbox_core.admin.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.common.ids import TASKS, dead_event_key, join_key
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.run.revocations import applies
 from outbox_core.engine.run.runnable import is_stored_call_expired
 from outbox_core.engine.workflows.ending import revoking
-from outbox_core.engine.workflows.reruns import Rerun
-from outbox_core.engine.workflows.undos import Undoing
+from outbox_core.engine.workflows.store.reruns import Rerun
+from outbox_core.engine.workflows.store.undos import Undoing
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Tombstone, Undecodable

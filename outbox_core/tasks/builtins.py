@@ -79,8 +79,8 @@ from outbox_core.engine.workflows.ending import (
     storing_revoked,
 )
 from outbox_core.engine.workflows.steps import DELIVER, Signal
-from outbox_core.engine.workflows.undos import UNDO
-from outbox_core.engine.workflows.unread import report_unread_signals
+from outbox_core.engine.workflows.store.undos import UNDO
+from outbox_core.engine.workflows.store.unread import report_unread_signals
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import CALLERS_TAGS, EXACT_ERROR
 from outbox_core.tasks.canvas.batches import held_calls

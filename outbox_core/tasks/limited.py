@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.system import retry_transient
-from outbox_core.engine.limits import holds
 from outbox_core.engine.limits.charges import as_cost, cost_of
 from outbox_core.engine.limits.quotas import is_no_rate
+from outbox_core.engine.limits.store import holds
 from outbox_core.engine.model.causes import current_work
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant
@@ -23,8 +23,8 @@ from outbox_core.tasks.threads import read_in_run, value_in_run
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.engine.limits.holds import HoldTime
     from outbox_core.engine.limits.quotas import Quota
+    from outbox_core.engine.limits.store.holds import HoldTime
     from outbox_core.engine.model.job import Job
     from outbox_core.store import Store
     from outbox_core.tasks.task import DurableTask

@@ -22,9 +22,9 @@ from outbox_core.common.tags import TAGS, require_tags
 from outbox_core.common.user_code import is_async, positional_parameters, signature_of
 from outbox_core.engine.limits.quotas import Limit, LimitUse, is_no_rate
 from outbox_core.engine.model.batches import Batch
+from outbox_core.engine.model.cancellation import current_check
 from outbox_core.engine.model.deadlines import deadline_of
 from outbox_core.engine.model.flow import NO_FLOW, Flow
-from outbox_core.engine.run.cancellation import current_check
 from outbox_core.engine.run.coroutines import run_coroutine
 from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.engine.run.replaying import is_replaying
@@ -61,7 +61,7 @@ from outbox_core.telemetry.context import bound
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.engine.limits.holds import HoldTime
+    from outbox_core.engine.limits.store.holds import HoldTime
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.tasks.api import TaskMethods
     from outbox_core.tasks.current import CurrentAttempt

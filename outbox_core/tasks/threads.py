@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from celery import current_task
 
 from outbox_core.common.background import OutboxThread
-from outbox_core.engine.run.cancellation import current_check
+from outbox_core.engine.model.cancellation import current_check
 from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:

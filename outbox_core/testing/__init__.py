@@ -21,7 +21,7 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.workflows.undos import UNDO
+from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
 from outbox_core.handlers import import_from_here, load_bots

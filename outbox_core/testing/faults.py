@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, cast
 
 from celery.exceptions import TaskPredicate
 
-from outbox_core.engine.limits.refunds import unused_by
+from outbox_core.engine.limits.claiming.refunds import unused_by
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.steps import StepKind
-from outbox_core.engine.workflows.undos import UNDO
+from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.errors import OutboxWarning, RetryLater
 from outbox_core.tasks.running.attempt import Attempt
 from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments

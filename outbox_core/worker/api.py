@@ -72,7 +72,7 @@ class WorkerMethods(Wiring):
 
     def run_slice(self, tenant: object, token: object = None, queue: str = "") -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
-        from outbox_core.engine.limits.admission import Admission
+        from outbox_core.engine.limits.claiming.admission import Admission
         from outbox_core.engine.run.slice import run_slice
         from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 

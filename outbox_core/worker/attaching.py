@@ -16,7 +16,7 @@ from outbox_core.worker.upkeep.sweeper import Sweeper
 
 if TYPE_CHECKING:
     from outbox_core.engine.dispatch.dispatcher import Dispatcher
-    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.store.finding import WorkFinder
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.background import OutboxThread
 from outbox_core.engine.dispatch.dispatcher import Dispatcher
-from outbox_core.engine.dispatch.loop import Loop
 from outbox_core.engine.dispatch.messages import PermitFreed
 from outbox_core.engine.dispatch.pacing import Spacing
 from outbox_core.engine.dispatch.watcher import Watcher
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.workers import RECORD_INTERVAL
+from outbox_core.engine.run.loop import Loop
 from outbox_core.engine.store.announcing import Inserted, Watched
 from outbox_core.errors import OutboxError
 from outbox_core.handlers import observers
@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from outbox_core.admin.retention import Pass
     from outbox_core.engine.dispatch.mailbox import Mailbox
     from outbox_core.engine.dispatch.peers import Peers
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.keys.staged import StagedKey
     from outbox_core.engine.limits.controls import Override
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.store.finding import WorkFinder
     from outbox_core.outbox import Outbox
     from outbox_core.tasks.periodic.firing import Entries

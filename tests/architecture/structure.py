@@ -1,4 +1,7 @@
-"""Check the import cycles of the source, and its use of other libraries' internals. `make lint` runs this."""
+"""Check the source's import cycles, the engine's floors, and the use of other libraries' internals.
+
+`make lint` runs this.
+"""
 
 import ast
 import gc
@@ -20,6 +23,22 @@ INTERNALS = (
     "outbox_core.stores.postgres.internals",
 )
 MAX_CYCLE = 3
+ENGINE = "outbox_core.engine."
+FLOORS = ("model", "store", "work", "dispatch")
+FLOOR_OF_FOLDER = {
+    **dict.fromkeys(("mongo", "store"), "store"),
+    **dict.fromkeys(("run", "settle", "claiming"), "work"),
+    **dict.fromkeys(("model", "limits", "keys", "pauses", "workflows"), "model"),
+    "dispatch": "dispatch",
+    "engine": "work",
+}
+UPWARD_IMPORTS = {
+    ("mongo.transactions", "run.replaying"),
+    ("mongo.write_checks", "run.batch_writes"),
+    ("mongo.write_checks", "run.replaying"),
+    ("mongo.write_checks", "run.running"),
+}
+"""These read the context variables of the running task."""
 PYTHONS_OWN = {"_replace", "_asdict", "_fields", "_exit", "_bootstrap", "_current_frames"}
 _PLAIN_NODES = {ast.Name, ast.Load, ast.Store, ast.Constant, ast.arg, ast.Expr, ast.Subscript, ast.keyword}
 
@@ -44,6 +63,22 @@ def cycle_faults(imports):
             yield f"an import cycle spans several packages: {', '.join(cycle)}"
         elif len(cycle) > MAX_CYCLE:
             yield f"an import cycle has more than {MAX_CYCLE} files: {', '.join(cycle)}"
+
+
+def floor_of(module, packages):
+    """Return a module's floor, which its innermost folder decides. Raises KeyError for a folder without a floor."""
+    folder = module if module in packages else module.rpartition(".")[0]
+    return FLOOR_OF_FOLDER[folder.rpartition(".")[2]]
+
+
+def floor_faults(imports):
+    packages = {module.rpartition(".")[0] for module in imports}
+    floors = {module: floor_of(module, packages) for module in imports if module.startswith(ENGINE)}
+    for module, floor in sorted(floors.items()):
+        for imported in sorted(imports[module] & floors.keys()):
+            is_listed = (module.removeprefix(ENGINE), imported.removeprefix(ENGINE)) in UPWARD_IMPORTS
+            if FLOORS.index(floors[imported]) > FLOORS.index(floor) and not is_listed:
+                yield f"{module} is on the floor {floor!r}, and may not import {imported} from {floors[imported]!r}"
 
 
 def source_imports():
@@ -150,4 +185,5 @@ def internals_faults():
 
 if __name__ == "__main__":
     gc.disable()  # It would scan the syntax trees again and again.
-    sys.exit("\n".join([*cycle_faults(source_imports()), *internals_faults()]) or 0)
+    graph = source_imports()
+    sys.exit("\n".join([*cycle_faults(graph), *floor_faults(graph), *internals_faults()]) or 0)

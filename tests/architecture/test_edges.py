@@ -96,7 +96,7 @@ NAMED_EDGES = {
     "outbox_core/worker/celery/unacked.py",
     "outbox_core/worker/celery/unrecorded.py",
     "outbox_core/worker/lifecycle_consumer.py",
-    "outbox_core/engine/dispatch/loop.py",
+    "outbox_core/engine/run/loop.py",
     "outbox_core/worker/service.py",  # An error in the start of its threads ends the worker.
     "outbox_core/engine/run/slice.py",
     "tasks/consumer.py",

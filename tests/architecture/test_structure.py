@@ -4,7 +4,7 @@ import ast
 
 import pytest
 
-from tests.architecture.structure import cycle_faults, internals_used
+from tests.architecture.structure import ENGINE, cycle_faults, floor_faults, internals_used
 
 
 def ring(*modules):
@@ -22,6 +22,20 @@ def test_a_wide_or_long_cycle_is_reported(imports, says):
 
 def test_a_short_cycle_in_one_package_is_allowed():
     assert not list(cycle_faults({**ring("a.x", "a.y", "a.z"), "b.user": {"a.x"}}))
+
+
+@pytest.mark.parametrize(
+    ("lower", "higher"),
+    [
+        ("limits.choice", "limits.store.holds"),
+        ("keys.store.staged_mongo", "settle.held"),
+        ("mongo.client", "runtime"),
+        ("limits.claiming.admission", "dispatch.planner"),
+    ],
+)
+def test_only_an_import_from_a_higher_floor_is_reported(lower, higher):
+    (fault,) = floor_faults(ring(ENGINE + lower, ENGINE + higher))
+    assert fault.startswith(ENGINE + lower)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 from celery import Celery, chain, group
 
 from outbox_core import Batch, OutboxWarning, install
-from outbox_core.engine.keys import named_mongo as named
+from outbox_core.engine.keys.store import named_mongo as named
 from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.tasks.canvas.signatures import HELD_KEYS
 from outbox_core.tasks.sending.received import Received, store_received

@@ -23,7 +23,7 @@ from outbox_core.engine.model.hints import NoHints
 from outbox_core.engine.model.job import Job
 from outbox_core.engine.model.outcomes import Delivered
 from outbox_core.engine.model.states import State
-from outbox_core.engine.pauses.pauses_mongo import MongoPauseReads
+from outbox_core.engine.pauses.store.pauses_mongo import MongoPauseReads
 from outbox_core.engine.run.jobs import accept_claim, run_effect
 from outbox_core.engine.runtime import EngineRuntime
 from outbox_core.engine.settle.held import HeldJobs

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from outbox_core import Batch, InvalidInputError, Match, SubscriptionNotFoundError
 from outbox_core.cli import outbox as commands
-from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.model.stored_queues import limited_queue
 
 pytestmark = pytest.mark.promise("E67", "E68")

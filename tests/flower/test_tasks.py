@@ -12,8 +12,8 @@ from celery.schedules import crontab
 
 from outbox_core import DurableTask
 from outbox_core.engine.model.effect import NewTask
-from outbox_core.engine.model.hints import unblock
 from outbox_core.engine.model.workers import WorkerReport
+from outbox_core.engine.store.unblocking import unblock
 from outbox_core.flower import display
 from outbox_core.tasks.canvas import batches
 from tests.flower.test_routes import (  # noqa: F401 - fixtures

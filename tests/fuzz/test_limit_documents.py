@@ -9,7 +9,7 @@ from pymongo.errors import WriteError
 
 from outbox_core import Limit
 from outbox_core.engine.limits.charges import Key
-from outbox_core.engine.limits.upkeep import sweep_limits
+from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.store.polling import Polling
 from tests.engine.limits.keyed import Keyed, by_cost, by_key
 

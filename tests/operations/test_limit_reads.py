@@ -6,8 +6,8 @@ import pytest
 
 from outbox_core import DefinitiveError, Limit, TransientError
 from outbox_core.admin.operator_request import operator_request
-from outbox_core.engine.limits.limiters_codec import OPERATED
 from outbox_core.engine.limits.quotas import Quota
+from outbox_core.engine.limits.store.limiters_codec import OPERATED
 from outbox_core.engine.model.stored_queues import unkeyed_queue
 from outbox_core.engine.model.workers import WorkerReport, limit_fields
 from outbox_core.operations.limits import describing, stale

@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import Limit
+from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.limits.limiters import Ticket
-from outbox_core.engine.limits.upkeep import sweep_limits
 from outbox_core.engine.model.stored_queues import unparked_queue
 from outbox_core.engine.pauses.scopes import Unrunnable
 from outbox_core.operations.restore import declare_restore

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from outbox_core import Limit
-from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.lines import line_id
 from outbox_core.engine.model.workers import limit_fields
 from outbox_core.operations.doctor import Doctor

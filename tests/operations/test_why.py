@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core.common.ids import join_key
-from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import AccessDeniedError, EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.progress import progress_of

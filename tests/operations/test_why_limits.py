@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import Limit
-from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.quotas import BURST_S
 from outbox_core.engine.model.workers import limit_fields
 from outbox_core.flower.display import with_code

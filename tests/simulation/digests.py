@@ -24,6 +24,7 @@ FILES = (
     "claim_path",
     "deploys",
     "fleet_cost",
+    "limits",
     "round_trips",
     "services",
     "unwritten_outcomes",

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.promise("E51"), pytest.mark.timeout(900)]
 DISPATCH = "outbox_core.engine.dispatch."
 DRAINING = "outbox_core.worker.draining."
 SETTLE = "outbox_core.engine.settle."
-TIMINGS = "outbox_core.engine.dispatch.timings."
+TIMINGS = "outbox_core.engine.run.timings."
 MEAN, LONGEST, COMMANDS, ANNOUNCEMENTS, WAKEUPS, POLLS = Figures._fields
 LEAST_LOSS = 1.1
 """Without its rule, a figure is at least this multiple of what it is with the rule."""

@@ -44,7 +44,7 @@ class Copies(dict):
 @pytest.fixture
 def server(monkeypatch):
     monkeypatch.setattr(unacked, "_RETRY_S", 0.01)
-    monkeypatch.setattr("outbox_core.engine.dispatch.loop.POLL_S", 0.01)
+    monkeypatch.setattr("outbox_core.engine.run.loop.POLL_S", 0.01)
     yield Server()
     wait_until(lambda: not any("acknowledgements" in thread.name for thread in threading.enumerate()))
 

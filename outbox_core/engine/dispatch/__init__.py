@@ -1,9 +1,9 @@
 """Decide which effects (stored units of work) this worker claims, and when.
 
 A first reading needs only the path of a plain task. `dispatcher.py` connects the threads, each of which is a `Loop`
-from `loop.py`. `poller.py` finds due effects every second, and `listener.py` reports them to `claimer.py` in the
+from `run/loop.py`. `poller.py` finds due effects every second, and `listener.py` reports them to `claimer.py` in the
 messages of `messages.py`. The claimer asks `planner.py` what to claim, which depends on what is due (`due.py`) and on
-the free processes (`capacity.py`). It gives the claimed effects to the pool (`pool.py`). The path continues in
+the free processes (`capacity.py`). It gives the claimed effects to the pool (`run/pool.py`). The path continues in
 `engine/run/jobs.py` and `engine/settle/`.
 
 These files only make work start sooner or save commands, and can be skipped:
@@ -12,7 +12,9 @@ These files only make work start sooner or save commands, and can be skipped:
 - `peers.py`, `wakeups.py`, `mailbox.py`, `overflow.py` and `standby.py` divide the search for work among the workers.
 - `backfills.py`, `claim_size.py`, `slowed.py`, `unrunnable.py` and `postponed.py` keep work from waiting needlessly
   behind a backlog, or after a deploy.
-- `pacing.py` and `timings.py` set the gaps between commands.
+- `pacing.py` and `run/timings.py` set the gaps between commands.
 
-`oversight.py` is in neither group. It stores the worker's report, and terminates tasks for operators.
+The others are in neither group. `oversight.py` stores the worker's report, and terminates tasks for operators.
+`admitted.py` and `closed.py` serve the queues that have limits. `unblocker.py` passes on free ordering keys, and
+`abandoned.py` aborts the transactions of lost workers.
 """

@@ -13,18 +13,18 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch import timings
 from outbox_core.engine.dispatch.claim_size import ClaimSize
-from outbox_core.engine.dispatch.loop import POLL_S
 from outbox_core.engine.dispatch.pacing import Rate
 from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import POLL_S
 
 if TYPE_CHECKING:
     from collections.abc import Container
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock
-    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.settle.held import HeldJobs
 
 _BACKLOG_SHARE = 0.4

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch import timings
+from outbox_core.engine.run import timings
 
 if TYPE_CHECKING:
     from outbox_core.common.system import Clock

@@ -16,18 +16,18 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch import timings
+from outbox_core.engine.dispatch.admitted import AdmittedClaims
 from outbox_core.engine.dispatch.backfills import BackfillTurns
-from outbox_core.engine.dispatch.loop import POLL_S, Loop
 from outbox_core.engine.dispatch.planner import NextClaim, Planner
 from outbox_core.engine.dispatch.slowed import SlowedSearches
 from outbox_core.engine.dispatch.unrunnable import UnrunnableTasks
-from outbox_core.engine.limits.admitted import AdmittedClaims
 from outbox_core.engine.model.effect import Claim, DueEffect, Reservation
 from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.model.stored_queues import unparked_queue
 from outbox_core.engine.pauses.scopes import Scope, holds_tenant
+from outbox_core.engine.run import timings
 from outbox_core.engine.run.jobs import accept_claim
+from outbox_core.engine.run.loop import POLL_S, Loop
 from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
@@ -36,11 +36,11 @@ if TYPE_CHECKING:
     from outbox_core.engine.dispatch.messages import Claimed, Notice, RunEnded
     from outbox_core.engine.dispatch.peers import Peers
     from outbox_core.engine.dispatch.poller import Poller
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.dispatch.wakeups import Wakeups
     from outbox_core.engine.extending import Gate
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.work_kind import WorkKind
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.settle.settler import Settler

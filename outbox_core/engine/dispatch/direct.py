@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.dispatch.messages import Claimed
 from outbox_core.engine.model.effect import Claim, Effect, Holder
 from outbox_core.engine.run.jobs import new_job
-from outbox_core.engine.settle.starting import Start, Startable
+from outbox_core.engine.settle.starting import Start
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.dispatch.claimer import Claimer
     from outbox_core.engine.dispatch.poller import Poller
-    from outbox_core.engine.dispatch.pool import Pool
-    from outbox_core.engine.model.work_kind import WorkKind
+    from outbox_core.engine.model.work_kind import Startable, WorkKind
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
 

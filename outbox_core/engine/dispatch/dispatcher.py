@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.system import retry_transient
+from outbox_core.engine.dispatch.abandoned import AbandonedTransactions
 from outbox_core.engine.dispatch.claimer import Claimer
 from outbox_core.engine.dispatch.direct import DirectClaims
 from outbox_core.engine.dispatch.listener import InsertHints, QueueListener
@@ -23,24 +24,23 @@ from outbox_core.engine.dispatch.peers import Peers
 from outbox_core.engine.dispatch.poller import Poller
 from outbox_core.engine.dispatch.postponed import PostponedWork
 from outbox_core.engine.dispatch.standby import Standby
+from outbox_core.engine.dispatch.unblocker import Unblocker
 from outbox_core.engine.dispatch.wakeups import Wakeups
-from outbox_core.engine.keys.unblocker import Unblocker
 from outbox_core.engine.model.outcomes import Delivered
-from outbox_core.engine.settle.abandoned import AbandonedTransactions
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.settle.leases import Leases
 from outbox_core.engine.settle.settler import Settler
 from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
-    from outbox_core.engine.dispatch.loop import Loop
     from outbox_core.engine.dispatch.mailbox import Mailbox
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.dispatch.watcher import Watcher
     from outbox_core.engine.extending import Companion
     from outbox_core.engine.model.effect import DueEffect
     from outbox_core.engine.model.job import Job, Result
     from outbox_core.engine.model.outcomes import Settlement
+    from outbox_core.engine.run.loop import Loop
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.finding import WorkFinder
     from outbox_core.engine.store.handles import EngineStore

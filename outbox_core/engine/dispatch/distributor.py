@@ -14,12 +14,12 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_CLAIM_BATCH
-from outbox_core.engine.dispatch import timings
 from outbox_core.engine.dispatch.due import Timers
-from outbox_core.engine.dispatch.loop import Loop
 from outbox_core.engine.dispatch.pacing import Rate
 from outbox_core.engine.dispatch.peers import MAX_RECIPIENTS, Peers
 from outbox_core.engine.dispatch.wakeups import Wakeup, Wakeups
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import Loop
 from outbox_core.engine.store.announcing import Inserted
 
 if TYPE_CHECKING:

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Sequence
 
     from outbox_core.common.system import Clock
-    from outbox_core.engine.dispatch.pool import Duties
     from outbox_core.engine.model.effect import Claim, DueEffect
+    from outbox_core.engine.run.pool import Duties
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.engine.dispatch import timings
 from outbox_core.engine.dispatch.distributor import Distributor
-from outbox_core.engine.dispatch.loop import POLL_S
 from outbox_core.engine.dispatch.messages import Expected, Found, Notice, OthersPolled
 from outbox_core.engine.dispatch.pacing import LeastGap
 from outbox_core.engine.dispatch.peers import EVENTS, isolated_topic
 from outbox_core.engine.dispatch.watcher import Watcher
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.stored_queues import TICKS_SUFFIX, broker_queue, is_separate
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import POLL_S
 from outbox_core.engine.store.announcing import Watched
 
 if TYPE_CHECKING:
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from outbox_core.engine.dispatch.claimer import Claimer
     from outbox_core.engine.dispatch.peers import Peers
     from outbox_core.engine.dispatch.poller import Poller
-    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.dispatch.unblocker import Unblocker
     from outbox_core.engine.dispatch.wakeups import Wakeup, Wakeups
     from outbox_core.engine.keys.staged import StagedKey
-    from outbox_core.engine.keys.unblocker import Unblocker
     from outbox_core.engine.model.hints import Hints
     from outbox_core.engine.model.polled import Polled, Waiting
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.announcing import Announcing, Inserted

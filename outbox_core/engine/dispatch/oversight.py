@@ -10,8 +10,8 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.engine.dispatch.loop import REST_S, Loop
 from outbox_core.engine.model.workers import RECORD_INTERVAL, SILENT_AFTER, limit_fields
+from outbox_core.engine.run.loop import REST_S, Loop
 from outbox_core.engine.run.revoked_runs import revoked_runs
 from outbox_core.errors import AccessDeniedError, OutboxError
 
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from outbox_core.engine.dispatch.peers import Peers
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.workers import WorkerReport, WorkerStore
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.finding import WorkFinder

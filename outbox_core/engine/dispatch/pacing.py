@@ -8,8 +8,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch import timings
-from outbox_core.engine.dispatch.loop import POLL_S
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import POLL_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -16,26 +16,26 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, NamedTuple, assert_never
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
-from outbox_core.engine.dispatch import timings
 from outbox_core.engine.dispatch.capacity import Capacity
 from outbox_core.engine.dispatch.due import DueWork, Timers, Turn
-from outbox_core.engine.dispatch.loop import POLL_S, REST_S
 from outbox_core.engine.dispatch.messages import Expected, Found, Notice, OthersPolled, PermitFreed, RunEnded
 from outbox_core.engine.dispatch.overflow import Overflow
 from outbox_core.engine.dispatch.pacing import Rate
-from outbox_core.engine.limits.admission import Admission, is_closed
+from outbox_core.engine.limits.claiming.admission import Admission, is_closed
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.model.stored_queues import broker_queue, stored_forms, task_of
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import POLL_S, REST_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from outbox_core.engine.dispatch.peers import Peers
     from outbox_core.engine.dispatch.poller import Poller
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.model.job import Job
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.handles import EngineStore

@@ -11,21 +11,21 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch import timings
-from outbox_core.engine.dispatch.loop import POLL_S, Loop
+from outbox_core.engine.dispatch.closed import ClosedQueues
 from outbox_core.engine.dispatch.pacing import SearchGap
-from outbox_core.engine.limits.closed import ClosedQueues
-from outbox_core.engine.pauses.pauses_codec import scopes_for_tenant
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE, PauseKind, holds_tenant
+from outbox_core.engine.pauses.store.pauses_codec import scopes_for_tenant
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import POLL_S, Loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from outbox_core.engine.dispatch.peers import Peers
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.dispatch.standby import Standby
     from outbox_core.engine.model.polled import Polled, Waiting
     from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineStore
     from outbox_core.engine.store.polling import Polling

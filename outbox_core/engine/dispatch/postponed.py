@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch import timings
-from outbox_core.engine.dispatch.loop import IDLE, Loop
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import IDLE, Loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.finding import WorkFinder
 

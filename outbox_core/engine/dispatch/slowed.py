@@ -8,10 +8,10 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch import timings
 from outbox_core.engine.dispatch.messages import Expected
 from outbox_core.engine.dispatch.pacing import SearchGap
 from outbox_core.engine.model.effect import DueEffect
+from outbox_core.engine.run import timings
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence

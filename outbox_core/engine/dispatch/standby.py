@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch import timings
-from outbox_core.engine.dispatch.pool import Duties, Pool
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.pool import Duties, Pool
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

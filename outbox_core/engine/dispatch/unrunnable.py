@@ -13,8 +13,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.engine.dispatch import timings
-from outbox_core.engine.dispatch.loop import POLL_S
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.stored_queues import (
     broker_queue,
@@ -29,6 +27,8 @@ from outbox_core.engine.model.stored_queues import (
     unlimited_queue,
 )
 from outbox_core.engine.pauses.scopes import Scope, Unrunnable
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import POLL_S
 from outbox_core.engine.run.runnable import drop_reason, is_paused
 from outbox_core.errors import AccessDeniedError
 

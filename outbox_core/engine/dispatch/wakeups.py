@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 from pydantic import BaseModel, ValidationError
 
 from outbox_core.common.ids import is_id
-from outbox_core.engine.dispatch import timings
-from outbox_core.engine.dispatch.loop import POLL_S
 from outbox_core.engine.dispatch.peers import MAX_RECIPIENTS, Peers
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import POLL_S
 from outbox_core.engine.store.announcing import Inserted
 
 if TYPE_CHECKING:

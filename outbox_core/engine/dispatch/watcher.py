@@ -8,8 +8,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from outbox_core.engine.dispatch import timings
-from outbox_core.engine.dispatch.loop import POLL_S, Loop
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import POLL_S, Loop
 from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxError
 
 if TYPE_CHECKING:

@@ -1,5 +1,5 @@
 """Run the effects of an ordering key one at a time, and merge the calls of a unique key into one task.
 
-Start with `ordering_mongo.py` and `unique_mongo.py`. `staged.py` covers the calls that an application makes in a
-transaction, and `named.py` those whose senders cannot compute the keys.
+Start with `store/ordering_mongo.py` and `store/unique_mongo.py`. `staged.py` covers the calls that an application makes
+in a transaction, and `named.py` those whose senders cannot compute the keys.
 """

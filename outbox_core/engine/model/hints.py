@@ -5,26 +5,19 @@ Losing a hint only delays the work, because workers also poll for it.
 
 from __future__ import annotations
 
-import logging
-from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from outbox_core.common.ids import task_key
 from outbox_core.engine.model.effect import DueEffect
-from outbox_core.engine.model.states import MATERIALIZE
 from outbox_core.engine.workflows.chords import without_needless_checks
-from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from datetime import datetime
 
     from outbox_core.engine.keys.staged import StagedKey
-    from outbox_core.engine.model.effect import NewEffect, NewTask
-    from outbox_core.engine.store.protocols import EffectWriter
+    from outbox_core.engine.model.effect import NewTask
 
-
-_log = logging.getLogger("outbox.ordering")
 
 _MAX_HINT_DELAY_S = 60
 
@@ -116,10 +109,10 @@ def hint_due(hints: Hints, effects: Iterable[DueEffect]) -> None:
     """Announce pending effects."""
     sent: set[object] = set()
     for effect in effects:
-        _hint_due(hints, effect, sent)
+        hint_effect(hints, effect, sent)
 
 
-def _hint_due(hints: Hints, effect: DueEffect, sent: set[object]) -> None:
+def hint_effect(hints: Hints, effect: DueEffect, sent: set[object]) -> None:
     """Announce an effect by its id if the hints support ids. Otherwise announce its queue, unless `sent` has it."""
     place = (effect.tenant_id, effect.queue, effect.delay_s)
     if not effect.delay_s and (send := getattr(hints, "due", None)):
@@ -138,45 +131,7 @@ def hint_tasks(hints: Hints, tasks: Sequence[NewTask], now: datetime) -> None:
         delay_s = task.delay(now).total_seconds()
         if delay_s or not task.key:
             effect_id = "" if task.unique else task_key(task.tenant_id, task.task_id)  # It may have been merged.
-            _hint_due(hints, DueEffect(task.tenant_id, task.queue, delay_s, effect_id), sent)
-
-
-def hint_effects(writer: EffectWriter, hints: Hints, effects: Collection[NewEffect], now: datetime) -> None:
-    """Announce new effects, and unblock those with an ordering key."""
-    due: dict[tuple[str, str, float], None] = {}
-    for effect in effects:
-        if effect.not_before or effect.birth is MATERIALIZE:
-            queue = effect.placement.queue if effect.placement else ""
-            delay = (effect.not_before or now) - now
-            due[effect.tenant_id, queue, max(0.0, delay.total_seconds())] = None
-    for tenant_id, queue, delay_s in due:
-        hint_queue(hints, tenant_id, queue, delay_s)
-    ordered = [effect.effect_id for effect in effects if effect.placement and effect.placement.key]
-    if ordered:
-        unblock(writer, hints, ordered)
-
-
-def unblock(
-    writer: EffectWriter,
-    hints: Hints,
-    effect_ids: Collection[str] = (),
-    on_staged: Callable[[StagedKey], object] | None = None,
-) -> frozenset[str]:
-    """Give free ordering keys to the effects that are next in line, announce these effects, and return their queues.
-
-    Any staged work that is found goes to `on_staged`, or is announced if there is none. A store error is only logged,
-    because a periodic check repeats the work.
-    """
-    try:
-        unblocked = writer.unblock(effect_ids, partial(_hint_due, hints, sent=set()))
-    except OutboxError as error:
-        _log.info("could not release the next calls of ordering keys; a periodic check will retry: %s", error)
-        return frozenset()
-    for tenant_id in unblocked.more:
-        hint_unblock(hints, tenant_id)
-    for key in unblocked.staged:
-        (on_staged or partial(hint_staged, hints))(key)
-    return unblocked.queues
+            hint_effect(hints, DueEffect(task.tenant_id, task.queue, delay_s, effect_id), sent)
 
 
 def hint_when(hints: Hints, ready: Callable[[], bool], send: Callable[[], object]) -> None:

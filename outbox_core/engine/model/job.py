@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.model.cancellation import Cancellation
 from outbox_core.engine.model.effect import Claim
 from outbox_core.engine.model.outcomes import RunPeriod
 from outbox_core.engine.model.work_kind import WorkKind
-from outbox_core.engine.run.cancellation import Cancellation
 from outbox_core.telemetry.context import bound
 
 if TYPE_CHECKING:

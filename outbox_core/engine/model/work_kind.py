@@ -2,6 +2,12 @@
 
 from typing import NamedTuple
 
+MAX_GROUP_BYTES = 2_000_000
+"""The size of the largest group of effects that one transaction writes.
+
+A transaction may use about 15% of MongoDB's cache, which is at least 256 MB, and needs several times its size there.
+"""
+
 
 class WorkKind(NamedTuple):
     """The effects of one task or bot, in one tenant and stored queue."""
@@ -9,3 +15,11 @@ class WorkKind(NamedTuple):
     tenant_id: str
     queue: str
     bot_id: str
+
+
+class Startable(NamedTuple):
+    """A task that is due once it is stored."""
+
+    task_id: str
+    work: WorkKind
+    rank: int

@@ -1,1 +1,1 @@
-"""Pauses as workers read and obey them: their model, stored form and queries."""
+"""Pauses as workers read and obey them."""

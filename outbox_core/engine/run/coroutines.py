@@ -18,8 +18,8 @@ from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.django_threads import sharing_connections, task_connections
 from outbox_core.common.frames import free_locals
 from outbox_core.common.user_code import reraise_shutdown, stops_greenlet
+from outbox_core.engine.model.cancellation import Cancellation, current_cancellation
 from outbox_core.engine.run.branches import Branches
-from outbox_core.engine.run.cancellation import Cancellation, current_cancellation
 from outbox_core.engine.run.event_loop import LOOP_THREAD, loop_threads, task_loop
 from outbox_core.errors import BotOverstayedError, InvalidInputError, RunCancelledError
 

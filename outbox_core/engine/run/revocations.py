@@ -11,9 +11,9 @@ the workers' polls have seen the revocation.
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE
 
 if TYPE_CHECKING:
@@ -24,15 +24,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.store.protocols import EffectWriter
 
-LONGEST_TRANSACTION = timedelta(minutes=2)
-"""Twice MongoDB's default for `transactionLifetimeLimitSeconds`."""
-
 _COMMIT_CHECK_S = 0.05
-
-
-def applies(revoked_at: datetime | None, called_at: datetime | None) -> bool:
-    """Return whether a stored revocation applies to a call. It does not apply to a later call with the same id."""
-    return revoked_at is not None and called_at is not None and revoked_at >= called_at
 
 
 def jobs_to_check(jobs: Sequence[Job], last_revoked_at: datetime | None) -> list[Job]:

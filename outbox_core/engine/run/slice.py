@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.system import MAX_WAIT_S, Heartbeat, retry_transient
-from outbox_core.engine.limits.refunds import refund
+from outbox_core.engine.limits.claiming.refunds import refund
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.stored_queues import is_parked, stored_forms
 from outbox_core.engine.pauses.scopes import holds_tenant
@@ -24,7 +24,7 @@ from outbox_core.telemetry.context import bound
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.engine.limits.admission import Admission
+    from outbox_core.engine.limits.claiming.admission import Admission
     from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.pauses.scopes import Scope

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.background import log_in_background
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
-from outbox_core.engine.dispatch.loop import Loop
 from outbox_core.engine.model.leases import Ends
+from outbox_core.engine.run.loop import Loop
 from outbox_core.errors import AccessDeniedError
 
 if TYPE_CHECKING:
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.leases import LeaseStore
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch import timings
-from outbox_core.engine.dispatch.loop import IDLE, REST_S, Loop
-from outbox_core.engine.limits.refunds import refund
+from outbox_core.engine.limits.claiming.refunds import refund
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import IDLE, REST_S, Loop
 from outbox_core.engine.settle.cutoff import Cutoff
 from outbox_core.engine.settle.recovery import Recovery
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.handles import EngineStore

@@ -42,9 +42,9 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import effect_label
-from outbox_core.engine.dispatch.loop import Loop
 from outbox_core.engine.model.effect import Claim
 from outbox_core.engine.model.leases import MAX_OVERDUE
+from outbox_core.engine.run.loop import Loop
 from outbox_core.engine.settle.held import ClaimStatus
 
 if TYPE_CHECKING:

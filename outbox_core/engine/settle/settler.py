@@ -6,19 +6,19 @@ import math
 import threading
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.engine.dispatch import timings
-from outbox_core.engine.dispatch.loop import REST_S, Loop, start_reading
 from outbox_core.engine.model.outcomes import Crashed
 from outbox_core.engine.model.states import DONE
 from outbox_core.engine.mongo.locks import LOCK_WAIT_S, time_limit
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import REST_S, Loop, start_reading
 from outbox_core.engine.settle.writer import frees_permit
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.model.job import Job, Result
     from outbox_core.engine.model.outcomes import Settlement
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
 

@@ -4,23 +4,15 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
-from outbox_core.engine.model.work_kind import WorkKind
+from outbox_core.engine.model.work_kind import Startable, WorkKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from outbox_core.engine.model.effect import Effect, Holder, NewTask
-
-
-class Startable(NamedTuple):
-    """A task that is due once it is stored."""
-
-    task_id: str
-    work: WorkKind
-    rank: int
 
 
 @dataclass

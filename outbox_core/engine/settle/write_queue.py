@@ -13,6 +13,7 @@ from collections import defaultdict, deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from outbox_core.engine.model.work_kind import MAX_GROUP_BYTES
 from outbox_core.errors import OutboxError, TooLargeForCacheError, TransientError, WriteConflictError
 
 if TYPE_CHECKING:
@@ -23,12 +24,6 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 _log = logging.getLogger("outbox.dispatcher")
-
-MAX_GROUP_BYTES = 2_000_000
-"""The size of the largest group.
-
-A transaction may use about 15% of MongoDB's cache, which is at least 256 MB, and needs several times its size there.
-"""
 
 _FIRST_BACKOFF_S = 0.025
 _MAX_BACKOFF_S = 2.0

@@ -14,22 +14,23 @@ from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
-from outbox_core.engine.limits.refunds import note_freed
+from outbox_core.engine.limits.claiming.refunds import note_freed
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.flow import LAUNCH_KEYS
-from outbox_core.engine.model.hints import hint_due, hint_queue, hint_tasks, hint_unblock, unblock
+from outbox_core.engine.model.hints import hint_due, hint_queue, hint_tasks, hint_unblock
 from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.model.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
 from outbox_core.engine.model.stored_queues import is_separate
-from outbox_core.engine.run.revocations import applies
 from outbox_core.engine.settle.combined import CombinedCommit, Committed, StartReading
 from outbox_core.engine.settle.refusals import REFUSALS, cause_of, fail_refused
 from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
 from outbox_core.engine.store.protocols import Marked
+from outbox_core.engine.store.unblocking import unblock
 from outbox_core.engine.workflows.chords import ChordState, ending_call, with_deferred_checks
 from outbox_core.engine.workflows.ending import follow_ons_of_revoked
-from outbox_core.engine.workflows.undos import Undoing
-from outbox_core.engine.workflows.unread import log_unread
+from outbox_core.engine.workflows.store.undos import Undoing
+from outbox_core.engine.workflows.store.unread import log_unread
 from outbox_core.errors import ClaimLostError, InvalidInputError, OutboxError, TransientError, UnstorableRowError
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Count

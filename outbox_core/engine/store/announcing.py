@@ -20,7 +20,7 @@ from outbox_core.engine.model.stored_queues import queue_prefixes
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.internals import has_buffered_change
 from outbox_core.engine.store.polling import in_queues
-from outbox_core.engine.workflows.steps_codec import WOKEN
+from outbox_core.engine.workflows.store.steps_codec import WOKEN
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Mapping, Sequence

@@ -36,7 +36,7 @@ from outbox_core.engine.mongo.documents import decode, decode_leniently, ids_of,
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
 from outbox_core.engine.mongo.locks import claimable, locked_among
-from outbox_core.engine.pauses.effects_mongo import unrunnable_filter
+from outbox_core.engine.pauses.store.effects_mongo import unrunnable_filter
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS, decode_effect
 from outbox_core.engine.store.queues_codec import one_queue

@@ -20,7 +20,7 @@ from outbox_core.engine.store.effects_codec import claimed_fields, decode_effect
 from outbox_core.engine.store.outcomes import OutcomeWrites
 from outbox_core.engine.store.transitions_codec import edge_update
 from outbox_core.engine.workflows.resuming import SuspendedTask
-from outbox_core.engine.workflows.steps_codec import delivery_update
+from outbox_core.engine.workflows.store.steps_codec import delivery_update
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

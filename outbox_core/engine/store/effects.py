@@ -11,10 +11,10 @@ from outbox_core.common.ids import require_own, task_key
 from outbox_core.common.payload import json_bytes
 from outbox_core.common.tags import TAGS, continued_tags
 from outbox_core.common.transactions import is_in_memory
-from outbox_core.engine.keys.named_mongo import NamedCalls
-from outbox_core.engine.keys.ordering_mongo import Ordering
-from outbox_core.engine.keys.staged_mongo import StagedCalls
-from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.keys.store.named_mongo import NamedCalls
+from outbox_core.engine.keys.store.ordering_mongo import Ordering
+from outbox_core.engine.keys.store.staged_mongo import StagedCalls
+from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
 from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS, OVERDUE, inherited_deadline
 from outbox_core.engine.model.effect import Effect, Enqueued, Holder
 from outbox_core.engine.model.outcomes import DropReason
@@ -26,7 +26,7 @@ from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import insert_all, insert_in_order, insert_missing
 from outbox_core.engine.mongo.transactions import collection_in, session_of
-from outbox_core.engine.pauses.effects_mongo import Pausing
+from outbox_core.engine.pauses.store.effects_mongo import Pausing
 from outbox_core.engine.store.claiming import Claiming
 from outbox_core.engine.store.combined import CombinedWrites
 from outbox_core.engine.store.effects_codec import (
@@ -39,10 +39,10 @@ from outbox_core.engine.store.effects_codec import (
 from outbox_core.engine.store.reclaiming import Reclaiming
 from outbox_core.engine.store.revocations import Revocations
 from outbox_core.engine.workflows.chords import without_needless_checks
-from outbox_core.engine.workflows.chords_mongo import Chords
 from outbox_core.engine.workflows.stand_ins import continued_retention
-from outbox_core.engine.workflows.steps_codec import WORKFLOW_FIELDS
-from outbox_core.engine.workflows.undos_mongo import UndoWrites
+from outbox_core.engine.workflows.store.chords_mongo import Chords
+from outbox_core.engine.workflows.store.steps_codec import WORKFLOW_FIELDS
+from outbox_core.engine.workflows.store.undos_mongo import UndoWrites
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
 
 if TYPE_CHECKING:

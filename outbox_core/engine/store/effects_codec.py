@@ -11,8 +11,8 @@ from pydantic import Field
 from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.common.tags import tag_fields
 from outbox_core.engine.keys.named import NAMED
-from outbox_core.engine.keys.named_codec import lacks_keys, named_fields
-from outbox_core.engine.keys.unique_codec import key_fields
+from outbox_core.engine.keys.store.named_codec import lacks_keys, named_fields
+from outbox_core.engine.keys.store.unique_codec import key_fields
 from outbox_core.engine.limits.charges import charge_fields, read_charges
 from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS
 from outbox_core.engine.model.effect import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
@@ -31,7 +31,7 @@ from outbox_core.engine.mongo.decoding import (
     chunk_fields,
 )
 from outbox_core.engine.workflows.chords import stored_members
-from outbox_core.engine.workflows.steps_codec import decode_workflow
+from outbox_core.engine.workflows.store.steps_codec import decode_workflow
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

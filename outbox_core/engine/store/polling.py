@@ -20,18 +20,18 @@ from bson.regex import Regex
 
 from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text
-from outbox_core.engine.limits.limiters_codec import LIMITERS, version_stages
 from outbox_core.engine.limits.lines import ANY_TENANT
-from outbox_core.engine.limits.lines_mongo import FIRST_LINES, decode_wake_times
+from outbox_core.engine.limits.store.limiters_codec import LIMITERS, version_stages
+from outbox_core.engine.limits.store.lines_mongo import FIRST_LINES, decode_wake_times
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.polled import DueSchedule, Polled, Waiting
+from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue, limited_queue, parked_queue, queue_prefixes
 from outbox_core.engine.model.workers import PEER_FOR
 from outbox_core.engine.mongo.client import estimated_now
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.pauses.pauses_codec import IS_OVER, PAUSES, scopes_of
-from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
+from outbox_core.engine.pauses.store.pauses_codec import IS_OVER, PAUSES, scopes_of
 from outbox_core.engine.store.effects_codec import REVOCATIONS, revocation_times
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.sweep_codec import UNDO_MISSED, deadline_passed

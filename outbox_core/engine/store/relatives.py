@@ -29,7 +29,7 @@ from outbox_core.engine.store.transitions_codec import (
     own_entry,
     revoke_update,
 )
-from outbox_core.engine.workflows.steps_codec import CONTINUED
+from outbox_core.engine.workflows.store.steps_codec import CONTINUED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -43,8 +43,8 @@ from outbox_core.engine.mongo.decoding import with_chunks
 from outbox_core.engine.store.effects_codec import call_fields
 from outbox_core.engine.store.sweep_codec import UNDO_CHECKED
 from outbox_core.engine.workflows.paths import OPEN_WAIT
-from outbox_core.engine.workflows.paths_codec import PATH_FIELDS, claimed_open_wait, path_fields
-from outbox_core.engine.workflows.steps_codec import failed_steps_fields, wait_fields
+from outbox_core.engine.workflows.store.paths_codec import PATH_FIELDS, claimed_open_wait, path_fields
+from outbox_core.engine.workflows.store.steps_codec import failed_steps_fields, wait_fields
 from outbox_core.errors import BotOverstayedError, InvariantError
 
 if TYPE_CHECKING:

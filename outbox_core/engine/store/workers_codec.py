@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_count, stored_text
-from outbox_core.engine.limits.limiters_codec import decode_quota
+from outbox_core.engine.limits.store.limiters_codec import decode_quota
 from outbox_core.engine.model.workers import SILENT_AFTER, Peer, Worker
 from outbox_core.engine.store.transitions_codec import NOW
 

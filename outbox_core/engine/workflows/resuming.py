@@ -9,8 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, cast
 
-from outbox_core.engine.model.work_kind import WorkKind
-from outbox_core.engine.settle.starting import Startable
+from outbox_core.engine.model.work_kind import Startable, WorkKind
 from outbox_core.engine.workflows.chord_writes import Part
 from outbox_core.engine.workflows.steps import MAX_STEP_BYTES, wait_target
 

@@ -15,17 +15,17 @@ from outbox_core.engine.model.causes import UNDOING
 from outbox_core.engine.model.flow import BULK_UNDO_RANK
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.outcomes import CANCELLED
+from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue, large_queue
-from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.workflows.ending import (
     calls_after_operator,
     ending_canvas,
     revoking,
     storing_revoked,
 )
-from outbox_core.engine.workflows.undos import Undoing, is_undo_due
-from outbox_core.engine.workflows.unread import report_unread_signals
+from outbox_core.engine.workflows.store.undos import Undoing, is_undo_due
+from outbox_core.engine.workflows.store.unread import report_unread_signals
 from outbox_core.errors import ContentionError, InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain.steps import describe_steps, positions_from

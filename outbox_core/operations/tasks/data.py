@@ -15,8 +15,8 @@ from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored_queues import is_queue_name
 from outbox_core.engine.workflows.ending import ending_relatives
 from outbox_core.engine.workflows.stand_ins import KEPT_AS
-from outbox_core.engine.workflows.undo_data import UNDONE_RENEWAL, uncalled_undos
-from outbox_core.engine.workflows.undos import UNDO
+from outbox_core.engine.workflows.store.undo_data import UNDONE_RENEWAL, uncalled_undos
+from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser

@@ -18,7 +18,7 @@ from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.ids import effect_label
 from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.workflows.undos import Undoing, is_undo_due
+from outbox_core.engine.workflows.store.undos import Undoing, is_undo_due
 from outbox_core.errors import ContentionError, OutboxError, UnreachableError
 from outbox_core.events.transaction import open_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, consumed_queue

@@ -21,7 +21,7 @@ from outbox_core.engine.model.stopped_loops import loop_key
 from outbox_core.engine.model.workers import current_workers
 from outbox_core.engine.workflows.chords import ChordState
 from outbox_core.engine.workflows.ending import END_CANVAS
-from outbox_core.engine.workflows.undos import is_undone_if_cancelled
+from outbox_core.engine.workflows.store.undos import is_undone_if_cancelled
 from outbox_core.operations.erasing.postgres import PostgresAccess
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES

@@ -15,7 +15,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.outcomes import RAISED
 from outbox_core.engine.model.states import State
-from outbox_core.engine.workflows.undos import is_undo_due
+from outbox_core.engine.workflows.store.undos import is_undo_due
 from outbox_core.operations.explain.task import task_command
 from outbox_core.operations.tasks.model import NEVER, NOT_STORED
 from outbox_core.tasks.canvas.plans import listed

@@ -16,8 +16,8 @@ from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.store.queues_codec import in_queue
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
 from outbox_core.engine.workflows.paths import OPEN_WAIT, split_label
-from outbox_core.engine.workflows.paths_codec import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
 from outbox_core.engine.workflows.steps import StepKind, wait_target
+from outbox_core.engine.workflows.store.paths_codec import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
 from outbox_core.stores.codec.tag_indexes import TAG_INDEXES, tag_index, within_tag_index
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE
 from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState

@@ -24,8 +24,8 @@ from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
-from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.engine.workflows.places import root_key
+from outbox_core.engine.workflows.store.chords_codec import CHORDS
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.search import (
     ChordBody,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 from outbox_core.common.ids import ALL_TENANTS, TASKS, join_key
 from outbox_core.common.payload import stored_time
 from outbox_core.engine.limits.limiters import RESERVED_FOR
-from outbox_core.engine.limits.limiters_codec import IDLE_AT, LIMITERS
+from outbox_core.engine.limits.store.limiters_codec import IDLE_AT, LIMITERS
 from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE, Timed

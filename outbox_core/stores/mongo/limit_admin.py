@@ -15,10 +15,10 @@ from outbox_core.common.payload import stored_text
 from outbox_core.common.scanning import note_scanned
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
 from outbox_core.engine.limits.limiters import MAX_COUNTED, Limiter, QueueUse
-from outbox_core.engine.limits.limiters_codec import IDLE_AT, LIMITERS, OPERATED, decode_override, starts_since
 from outbox_core.engine.limits.lines import LINE
-from outbox_core.engine.limits.lines_mongo import waking
 from outbox_core.engine.limits.quotas import SHARED, limit_of
+from outbox_core.engine.limits.store.limiters_codec import IDLE_AT, LIMITERS, OPERATED, decode_override, starts_since
+from outbox_core.engine.limits.store.lines_mongo import waking
 from outbox_core.engine.model.states import LIVE, UNFINISHED, State
 from outbox_core.engine.model.stored_queues import unkeyed_queue
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now

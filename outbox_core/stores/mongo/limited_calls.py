@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS
-from outbox_core.engine.limits.limiters_codec import LIMITERS
 from outbox_core.engine.limits.lines import LINE
-from outbox_core.engine.limits.lines_mongo import IS_PARKED
+from outbox_core.engine.limits.store.limiters_codec import LIMITERS
+from outbox_core.engine.limits.store.lines_mongo import IS_PARKED
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import is_parked, named_queue, unparked_queue

@@ -26,7 +26,7 @@ from outbox_core.engine.store.effects_codec import EFFECTS, revocation_times
 from outbox_core.engine.store.leases import MongoLeases
 from outbox_core.engine.store.sweep_codec import UNDO_CHECKED, UNDO_MISSED, deadline_passed
 from outbox_core.engine.store.transitions_codec import LAST_DATE, NOW
-from outbox_core.engine.workflows.chords_codec import CHORDS
+from outbox_core.engine.workflows.store.chords_codec import CHORDS
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
 from outbox_core.stores.mongo.audit import AUDIT

@@ -17,7 +17,7 @@ from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import EVENTS_KEY
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
-from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
 from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.engine.model.states import LIVE, State
 from outbox_core.engine.model.stored_queues import ENDPOINT, broker_queue, is_left_queue, is_separate, limiter_key
@@ -26,7 +26,7 @@ from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.engine.mongo.indexes import LIVE_STATES, STATE_INDEX
-from outbox_core.engine.pauses.pauses_codec import PAUSES
+from outbox_core.engine.pauses.store.pauses_codec import PAUSES
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.joins import aggregate_given
 from outbox_core.engine.store.polling import SCHEDULES

@@ -23,8 +23,8 @@ from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.results_codec import RESULTS, tasks_filter
-from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.engine.workflows.places import Place, stored_place
+from outbox_core.engine.workflows.store.chords_codec import CHORDS
 from outbox_core.errors import UnstorableRowError
 from outbox_core.stores.codec.output import OUTPUT, decode_page, page_document, page_id, position_of
 from outbox_core.stores.mongo.task_data.base import SCAN_S

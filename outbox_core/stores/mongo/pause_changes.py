@@ -12,15 +12,6 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.mongo.transactions import session_of, transacted
-from outbox_core.engine.pauses.pauses_codec import (
-    IS_OVER,
-    PAUSES,
-    SUBSCRIPTION_KINDS,
-    TENANT_MARKED,
-    PauseDocument,
-    lifted_pauses,
-)
-from outbox_core.engine.pauses.pauses_mongo import ACTIVE, MongoPauseReads
 from outbox_core.engine.pauses.scopes import (
     AUDIT_PAUSED,
     AUDIT_RESUMED,
@@ -34,6 +25,15 @@ from outbox_core.engine.pauses.scopes import (
     may_hold_tasks,
     scopes_of_subscription,
 )
+from outbox_core.engine.pauses.store.pauses_codec import (
+    IS_OVER,
+    PAUSES,
+    SUBSCRIPTION_KINDS,
+    TENANT_MARKED,
+    PauseDocument,
+    lifted_pauses,
+)
+from outbox_core.engine.pauses.store.pauses_mongo import ACTIVE, MongoPauseReads
 from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import InvariantError, SubscriptionNotFoundError
 from outbox_core.stores.codec.lifecycle import CURSORS

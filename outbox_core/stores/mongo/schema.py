@@ -19,13 +19,13 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.common.system import SystemClock
 from outbox_core.common.tags import TAGS
-from outbox_core.engine.keys.named_codec import LACKS_KEYS, NAMED_POSITION
+from outbox_core.engine.keys.store.named_codec import LACKS_KEYS, NAMED_POSITION
 from outbox_core.engine.limits.charges import LIMIT_KEYS
 from outbox_core.engine.limits.limiters import LIMITER_TTL
-from outbox_core.engine.limits.limiters_codec import IDLE_AT
 from outbox_core.engine.limits.lines import LINE
-from outbox_core.engine.limits.lines_mongo import IS_PARKED
-from outbox_core.engine.limits.survey_mongo import HAS_KEYS
+from outbox_core.engine.limits.store.limiters_codec import IDLE_AT
+from outbox_core.engine.limits.store.lines_mongo import IS_PARKED
+from outbox_core.engine.limits.store.survey_mongo import HAS_KEYS
 from outbox_core.engine.model.causes import CAUSE, PUBLISHER, SOURCE
 from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import BOARD, LAUNCH, PROJECTION, TASK

@@ -16,9 +16,9 @@ from pkgutil import walk_packages
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS, require_id
-from outbox_core.engine.limits.limiters_mongo import MongoLimiters
-from outbox_core.engine.limits.lines_mongo import MongoLines
-from outbox_core.engine.limits.survey_mongo import MongoSurveys
+from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
+from outbox_core.engine.limits.store.lines_mongo import MongoLines
+from outbox_core.engine.limits.store.survey_mongo import MongoSurveys
 from outbox_core.engine.mongo.sessions import CallersSessions
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.engine.store.workers import MongoWorkers

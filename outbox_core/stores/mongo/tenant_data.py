@@ -11,7 +11,7 @@ import pymongo
 
 from outbox_core.common.ids import ALL_TENANTS, OWN_TASKS, TASKS, task_key
 from outbox_core.common.payload import stored_ids
-from outbox_core.engine.limits.limiters_codec import OPERATED
+from outbox_core.engine.limits.store.limiters_codec import OPERATED
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
@@ -21,9 +21,9 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.engine.store.effects_codec import EFFECTS, REVOCATIONS, RUNS
 from outbox_core.engine.store.results_codec import RESULTS, result_key
-from outbox_core.engine.workflows.chords_codec import CHORDS
 from outbox_core.engine.workflows.ending import FORGET_RESULTS
-from outbox_core.engine.workflows.undos import UNDO
+from outbox_core.engine.workflows.store.chords_codec import CHORDS
+from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.stores.codec.output import OUTPUT
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.event_search import WITHOUT_CONTENT

@@ -9,7 +9,7 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.engine.workflows.chords_codec import CHORDS, chord_key
+from outbox_core.engine.workflows.store.chords_codec import CHORDS, chord_key
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.ending import continuing
-from outbox_core.engine.workflows.unread import report_unread_signals
+from outbox_core.engine.workflows.store.unread import report_unread_signals
 from outbox_core.tasks.canvas.signatures import walk
 
 if TYPE_CHECKING:

@@ -24,6 +24,7 @@ from celery.exceptions import (
 )
 
 from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.engine.model.cancellation import StopCheck
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import (
     Delivered,
@@ -36,7 +37,6 @@ from outbox_core.engine.model.outcomes import (
     Suspended,
     overdue_text,
 )
-from outbox_core.engine.run.cancellation import StopCheck
 from outbox_core.engine.run.coroutines import await_left_threads, current_body
 from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.errors import (

@@ -17,11 +17,11 @@ from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.engine.model.batches import BatchCall, Fails, Succeeds, mark_rest, size_after_error
+from outbox_core.engine.model.cancellation import StopCheck
 from outbox_core.engine.model.causes import caused_by, current_cause
 from outbox_core.engine.model.flow import Placement
 from outbox_core.engine.model.outcomes import Crashed, Postponed, Rerouted, Retried
 from outbox_core.engine.run.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
-from outbox_core.engine.run.cancellation import StopCheck
 from outbox_core.engine.run.running import assigned, contended, current_transaction
 from outbox_core.errors import (
     BotOverstayedError,

@@ -13,12 +13,13 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT, Revoked
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.matches import may_be_call_id
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES
+from outbox_core.engine.model.revocations import LONGEST_TRANSACTION, applies
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE
-from outbox_core.engine.run.revocations import LONGEST_TRANSACTION, applies, await_commit_or_polls
+from outbox_core.engine.run.revocations import await_commit_or_polls
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.engine.workflows.ending import storing_revoked
-from outbox_core.engine.workflows.unread import report_unread_signals
+from outbox_core.engine.workflows.store.unread import report_unread_signals
 from outbox_core.errors import OutboxError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.sending.uncommitted import calls_known_as, recent_tenants

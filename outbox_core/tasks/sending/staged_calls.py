@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.limits import BLOCKED_WRITE_TIME
 from outbox_core.engine.keys.staged import StagedKey
 from outbox_core.engine.keys.unique import unique_of
-from outbox_core.engine.model.hints import hint_due, hint_tasks, hint_unblock, unblock
+from outbox_core.engine.model.hints import hint_due, hint_tasks, hint_unblock
+from outbox_core.engine.store.unblocking import unblock
 from outbox_core.errors import ContentionError, OutboxError
 from outbox_core.events.staged_events import EventRelay
 from outbox_core.tasks.sql.merged import copying_results, merged_into

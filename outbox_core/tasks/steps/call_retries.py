@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import task_key
 from outbox_core.engine.model.outcomes import DropReason, TransitionValues
-from outbox_core.engine.workflows.after_error import done_after_error
 from outbox_core.engine.workflows.chords import task_ids
-from outbox_core.engine.workflows.reruns import Rerun
+from outbox_core.engine.workflows.store.after_error import done_after_error
+from outbox_core.engine.workflows.store.reruns import Rerun
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.steps.calls import digests_of
 

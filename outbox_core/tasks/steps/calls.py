@@ -20,8 +20,8 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chords import RESUME, stored_members
-from outbox_core.engine.workflows.reruns import Rerun
 from outbox_core.engine.workflows.steps import require_room
+from outbox_core.engine.workflows.store.reruns import Rerun
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas.collecting import collected

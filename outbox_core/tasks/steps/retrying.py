@@ -19,7 +19,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.engine.model.outcomes import Postponed
 from outbox_core.engine.run.branches import current_branches
-from outbox_core.engine.workflows.undos import UNDO
+from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.errors import RetryLater, StrictModeError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import autoretry_covers, autoretry_limit, wrap_inside_autoretry

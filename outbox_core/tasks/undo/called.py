@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
-from outbox_core.engine.workflows.undos import Undoing
+from outbox_core.engine.workflows.store.undos import Undoing
 from outbox_core.events.transaction import retry_transaction
 
 if TYPE_CHECKING:

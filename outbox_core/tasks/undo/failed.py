@@ -17,7 +17,7 @@ from outbox_core.engine.model.effect import Revoked
 from outbox_core.engine.model.hints import hint_tasks
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
-from outbox_core.engine.workflows.undos import Undoing, is_undone_if_cancelled
+from outbox_core.engine.workflows.store.undos import Undoing, is_undone_if_cancelled
 from outbox_core.events.transaction import retry_transaction
 
 if TYPE_CHECKING:

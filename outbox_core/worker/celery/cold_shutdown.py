@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from billiard.common import REMAP_SIGTERM
 
-from outbox_core.engine.run.cancellation import current_cancellation
+from outbox_core.engine.model.cancellation import current_cancellation
 from outbox_core.worker.celery.internals.consumer import request_termination, wrap_cold_shutdown
 
 if TYPE_CHECKING:

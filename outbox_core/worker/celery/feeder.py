@@ -14,11 +14,11 @@ from celery.concurrency import prefork, solo
 from celery.worker import state
 
 from outbox_core.common.background import log_in_background
-from outbox_core.engine.dispatch.loop import POLL_S, REST_S, Loop
-from outbox_core.engine.dispatch.pool import Duties
 from outbox_core.engine.model.job import Job
 from outbox_core.engine.model.stored_queues import TICKS_SUFFIX
 from outbox_core.engine.model.workers import WorkerReport
+from outbox_core.engine.run.loop import POLL_S, REST_S, Loop
+from outbox_core.engine.run.pool import Duties
 from outbox_core.errors import UnreachableError
 from outbox_core.worker.celery.failed_start import report_failed_start
 from outbox_core.worker.celery.internals.consumer import flushing_events_with
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.dispatch.dispatcher import Dispatcher
-    from outbox_core.engine.dispatch.pool import PoolCall
+    from outbox_core.engine.run.pool import PoolCall
     from outbox_core.worker.celery.install import Installation
 
 _logger = logging.getLogger("outbox.dispatcher")

@@ -14,8 +14,8 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import MAX_CANVAS_BYTES
-from outbox_core.engine.dispatch.loop import POLL_S
-from outbox_core.engine.dispatch.pool import PoolCall
+from outbox_core.engine.run.loop import POLL_S
+from outbox_core.engine.run.pool import PoolCall
 from outbox_core.tasks.internals import serializer_name
 from outbox_core.tasks.sending.received import Received
 from outbox_core.tasks.sending.routing import delivered_queue
@@ -26,7 +26,7 @@ from outbox_core.worker.celery.beat_calls import check_beat_call, is_from_beat
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.run.pool import Pool
 
 _MAX_AT_ONCE = 100
 _MAX_CRASHES = 3

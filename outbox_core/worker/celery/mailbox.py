@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from kombu.entity import Exchange, Queue
 
-from outbox_core.engine.dispatch.loop import IDLE, Loop
+from outbox_core.engine.run.loop import IDLE, Loop
 from outbox_core.tasks.internals import watch_connection
 from outbox_core.worker.celery.broker import BOUNDED_OPTIONS, connect_timeout_s
 

@@ -10,8 +10,8 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.engine.dispatch.loop import POLL_S, Loop
 from outbox_core.engine.model.workers import GONE_AFTER, RECORD_INTERVAL
+from outbox_core.engine.run.loop import POLL_S, Loop
 from outbox_core.tasks.periodic.entries import entry_key, entry_name, read_entries
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT, Entries, Firing
 from outbox_core.tasks.periodic.stored import HIDDEN, beat_key, digest

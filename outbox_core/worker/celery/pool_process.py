@@ -18,7 +18,7 @@ import billiard
 from billiard.common import EX_SOFTWARE, TERM_SIGNAL
 
 from outbox_core.common.django_threads import closing_connections
-from outbox_core.engine.run.cancellation import Cancellation, current_cancellation
+from outbox_core.engine.model.cancellation import Cancellation, current_cancellation
 from outbox_core.engine.run.jobs import run_effect
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import ConfigurationError, OutboxError, TransientError

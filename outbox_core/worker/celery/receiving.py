@@ -30,9 +30,9 @@ from outbox_core.worker.celery.request import CallRequest, EffectRequest, KeysRe
 from outbox_core.worker.celery.scope import handler_task
 
 if TYPE_CHECKING:
-    from outbox_core.engine.dispatch.pool import PoolCall
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.run.pool import PoolCall
     from outbox_core.outbox import Outbox
     from outbox_core.tasks.running.app_tasks import AppTasks
     from outbox_core.tasks.running.handler import Handler

@@ -25,10 +25,10 @@ from celery.worker import state
 from celery.worker.request import Request
 
 from outbox_core.common.redaction import hidden_values, redact_arguments, redact_text, redact_value
+from outbox_core.engine.model.cancellation import Cancellation
 from outbox_core.engine.model.job import Result
 from outbox_core.engine.model.outcomes import RAISED, Crashed, Dropped, DropReason, Postponed, Retried, Suspended
 from outbox_core.engine.model.states import DONE, DROP, SUSPEND, State
-from outbox_core.engine.run.cancellation import Cancellation
 from outbox_core.tasks.display import EMBEDDED
 from outbox_core.tasks.reprs import arguments_repr, exception_repr
 from outbox_core.tasks.results import OutboxBackend
@@ -40,9 +40,9 @@ from outbox_core.worker.celery.stopping import CANCEL_GRACE_S, TERMINATE_GRACE_S
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.engine.dispatch.pool import PoolCall
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome, Settlement
+    from outbox_core.engine.run.pool import PoolCall
     from outbox_core.worker.celery.host import RequestHost
 
 _logger = logging.getLogger("celery.worker.request")

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
-from outbox_core.engine.dispatch.loop import IDLE, Loop
+from outbox_core.engine.run.loop import IDLE, Loop
 from outbox_core.worker.celery.internals.redis_py import redis_error
 from outbox_core.worker.celery.unacked import UnackedWrites
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.background import log_in_background
 from outbox_core.common.ids import effect_label
 from outbox_core.common.stacks import Streak
-from outbox_core.engine.dispatch.loop import IDLE, POLL_S, Loop
+from outbox_core.engine.run.loop import IDLE, POLL_S, Loop
 from outbox_core.worker.celery.request import EffectRequest
 from outbox_core.worker.celery.runs import RunState, held_as, pool_processes, runs
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from billiard.common import EX_SOFTWARE, TERM_SIGNAL
 
 from outbox_core.common.background import log_in_background
-from outbox_core.engine.dispatch.loop import IDLE, Loop
+from outbox_core.engine.run.loop import IDLE, Loop
 from outbox_core.worker.celery.pool_process import confirm_sigterm
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import logging
 import threading
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.engine.dispatch.loop import IDLE, Loop
+from outbox_core.engine.run.loop import IDLE, Loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -16,7 +16,7 @@ from celery.app.task import Context
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.redaction import redact_text
-from outbox_core.engine.dispatch.loop import IDLE, Loop
+from outbox_core.engine.run.loop import IDLE, Loop
 from outbox_core.errors import InvalidInputError, OutboxError, TransientError
 from outbox_core.tasks.canvas.collecting import relayed
 from outbox_core.tasks.current import Canvas, Message

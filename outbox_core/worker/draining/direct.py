@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.dispatch.direct import DirectInsert
     from outbox_core.engine.dispatch.dispatcher import Dispatcher
-    from outbox_core.engine.dispatch.pool import Duties, Pool
     from outbox_core.engine.model.effect import NewEffect
+    from outbox_core.engine.run.pool import Duties, Pool
     from outbox_core.engine.store.protocols import EffectWriter
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, Undrained

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 from zlib import crc32
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
-from outbox_core.engine.dispatch import timings
-from outbox_core.engine.dispatch.loop import IDLE, POLL_S, Loop
 from outbox_core.engine.dispatch.pacing import Spacing, TenantQueue
 from outbox_core.engine.dispatch.peers import EVENTS
-from outbox_core.engine.dispatch.pool import PoolCall
 from outbox_core.engine.dispatch.wakeups import Wakeup, Wakeups
 from outbox_core.engine.dispatch.watcher import Watcher
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.run import timings
+from outbox_core.engine.run.loop import IDLE, POLL_S, Loop
+from outbox_core.engine.run.pool import PoolCall
 from outbox_core.engine.store.announcing import Inserted, Watched
 from outbox_core.engine.store.polling import SAMPLE
 from outbox_core.events.declaring import SubscriptionSync
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.engine.dispatch.peers import Peers
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.model.polled import Polled
     from outbox_core.engine.model.workers import Peer
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.announcing import Announcing
     from outbox_core.feature_runtime import Runtime

@@ -7,16 +7,16 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch.loop import IDLE, Loop
 from outbox_core.engine.dispatch.pacing import TenantQueue
-from outbox_core.engine.dispatch.pool import PoolCall
+from outbox_core.engine.run.loop import IDLE, Loop
+from outbox_core.engine.run.pool import PoolCall
 from outbox_core.errors import OutboxError
 from outbox_core.handlers import observers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.worker.api import WorkerMethods
 
 

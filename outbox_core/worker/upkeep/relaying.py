@@ -9,16 +9,16 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch.loop import POLL_S, Loop
 from outbox_core.engine.dispatch.pacing import Spacing
 from outbox_core.engine.dispatch.peers import RELAY
 from outbox_core.engine.model.stored_queues import TICKS_SUFFIX
+from outbox_core.engine.run.loop import POLL_S, Loop
 from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.sql.relay import Relay
 
 if TYPE_CHECKING:
     from outbox_core.engine.dispatch.dispatcher import Dispatcher
-    from outbox_core.engine.dispatch.pool import Pool
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.worker.api import WorkerMethods
 
 _BLOCKED_S = 5.0

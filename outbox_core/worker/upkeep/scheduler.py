@@ -10,10 +10,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 from zlib import crc32
 
-from outbox_core.engine.dispatch.loop import POLL_S, Loop
-from outbox_core.engine.dispatch.pool import PoolCall
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.workers import GONE_AFTER, RECORD_INTERVAL
+from outbox_core.engine.run.loop import POLL_S, Loop
+from outbox_core.engine.run.pool import PoolCall
 from outbox_core.errors import DefinitiveError, UnreachableError
 from outbox_core.tasks.periodic.firing import Firing
 from outbox_core.tasks.periodic.syncing import EntrySync
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.model.polled import DueSchedule, Polled
     from outbox_core.engine.model.workers import Worker
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.tasks.periodic.firing import Entries

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch.loop import Loop
+from outbox_core.engine.run.loop import Loop
 from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxError, UnreachableError
 
 if TYPE_CHECKING:

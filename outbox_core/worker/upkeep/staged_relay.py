@@ -7,9 +7,9 @@ import threading
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
-from outbox_core.engine.dispatch.loop import IDLE, POLL_S, Loop
 from outbox_core.engine.dispatch.pacing import Spacing
 from outbox_core.engine.dispatch.peers import EVENTS
+from outbox_core.engine.run.loop import IDLE, POLL_S, Loop
 from outbox_core.errors import ContentionError, OutboxError
 from outbox_core.tasks.sending.staged_calls import relay_staged
 
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.dispatch.peers import Peers
-    from outbox_core.engine.dispatch.pool import Pool
     from outbox_core.engine.keys.staged import StagedKey
+    from outbox_core.engine.run.pool import Pool
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.dispatch.loop import IDLE, Loop
+from outbox_core.engine.run.loop import IDLE, Loop
 from outbox_core.operations.tasks.sweeping import PAGE, sweep_tasks
 
 if TYPE_CHECKING:

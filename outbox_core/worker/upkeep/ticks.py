@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.admin.pausing import release_paused, resumable_subscriptions, sweep_lifted
 from outbox_core.common.limits import MAX_SHARED_TENANTS, TICK_SHARE
-from outbox_core.engine.limits.admission import is_closed
-from outbox_core.engine.limits.upkeep import sweep_limits
+from outbox_core.engine.limits.claiming.admission import is_closed
+from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.model.hints import hint_queue, hint_unblock
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.errors import AccessDeniedError

@@ -15,12 +15,12 @@ from outbox_core.admin.pausing import pause_work, resume_work
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.dispatch.dispatcher import Dispatcher
 from outbox_core.engine.dispatch.peers import EVENTS
-from outbox_core.engine.dispatch.pool import Duties
 from outbox_core.engine.model.effect import DueEffect, NewTask
 from outbox_core.engine.model.flow import NO_FLOW
 from outbox_core.engine.model.outcomes import Delivered
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE, PauseKind, Scope
 from outbox_core.engine.run.jobs import run_effect
+from outbox_core.engine.run.pool import Duties
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.store.announcing import Inserted, Watched
 from outbox_core.engine.store.effects import MongoEffectStore
@@ -214,7 +214,7 @@ def test_a_pool_of_ordinary_tasks_leaves_work_to_a_free_worker_that_takes_it(mon
 
 def test_a_full_worker_notifies_the_others_a_few_times_and_then_leaves_it_to_their_polls(mongo_harness, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: elapsed_s)
-    monkeypatch.setattr("outbox_core.engine.dispatch.timings.ANSWER_WAIT_S", 600)
+    monkeypatch.setattr("outbox_core.engine.run.timings.ANSWER_WAIT_S", 600)
     mongo_harness.store.workers.record(report(worker_id="other", topics=["effects:"]))
     worker, announced_at = Worker(mongo_harness, 0), {}
     monkeypatch.setattr(worker.claimer.planner._overflow, "_clock", clock)

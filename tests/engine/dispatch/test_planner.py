@@ -14,7 +14,6 @@ from outbox_core.engine.dispatch.claimer import Claimer
 from outbox_core.engine.dispatch.messages import Found, RunEnded
 from outbox_core.engine.dispatch.peers import Peers
 from outbox_core.engine.dispatch.poller import Poller
-from outbox_core.engine.dispatch.pool import Duties
 from outbox_core.engine.dispatch.standby import Standby
 from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.model.effect import DueEffect, NewTask
@@ -22,6 +21,7 @@ from outbox_core.engine.model.flow import NO_FLOW
 from outbox_core.engine.model.outcomes import Delivered
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.jobs import run_effect
+from outbox_core.engine.run.pool import Duties
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.settle.settler import Settler
 from outbox_core.tasks.sending.storing import enqueue_tasks

@@ -14,7 +14,7 @@ from pymongo.errors import PyMongoError
 from pymongo.monitoring import CommandListener
 
 from outbox_core import ContentionError
-from outbox_core.engine.keys.staged_codec import decode_staged_call
+from outbox_core.engine.keys.store.staged_codec import decode_staged_call
 from outbox_core.events.drain import Step, drain_batch
 from outbox_core.tasks.sending.staged_calls import relay_staged
 from tests.engine.keys.test_unique import Site

@@ -1,7 +1,7 @@
 """Tasks with several limits, whose calls are stored and claimed by hand on either store."""
 
-from outbox_core.engine.limits.admission import Admission
 from outbox_core.engine.limits.charges import Charge, Key
+from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.controls import Override
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import Flow

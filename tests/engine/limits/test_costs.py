@@ -7,7 +7,7 @@ import pytest
 from celery import Task
 
 from outbox_core import Batch, ConfigurationError, DurableTask, InvalidInputError, Limit
-from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
 from outbox_core.engine.model.flow import Flow
 from outbox_core.errors import TransientError
 from outbox_core.events.bots import Bot

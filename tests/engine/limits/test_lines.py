@@ -7,10 +7,10 @@ import pytest
 
 from outbox_core import Limit
 from outbox_core.admin.operator_request import operator_request
-from outbox_core.engine.limits.admission import Admission
 from outbox_core.engine.limits.charges import Charge, Key, charge_fields
-from outbox_core.engine.limits.refunds import note_freed
-from outbox_core.engine.limits.upkeep import sweep_limits
+from outbox_core.engine.limits.claiming.admission import Admission
+from outbox_core.engine.limits.claiming.refunds import note_freed
+from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.model.stored_queues import left_queue, parked_queue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import TransientError
@@ -178,7 +178,7 @@ def test_a_lasting_failure_to_park_raises_an_alarm(hourly, monkeypatch):
     hourly.put("fetch", hosts="busy")
     fail_to_park()
     assert not raised
-    monkeypatch.setattr("outbox_core.engine.limits.attempt.LASTING_FAILURE_S", 0)
+    monkeypatch.setattr("outbox_core.engine.limits.claiming.attempt.LASTING_FAILURE_S", 0)
     fail_to_park()
     ((alarm, text),) = raised
     assert alarm == "failing_write"

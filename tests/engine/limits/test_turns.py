@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.controls import Override
 from outbox_core.engine.limits.quotas import Limit
 from outbox_core.engine.model.effect import NewTask

@@ -21,7 +21,7 @@ from outbox_core.tasks.canvas import batches
 from outbox_core.tasks.canvas.batches import STORE_CALLS
 from outbox_core.tasks.sending import calls
 from outbox_core.worker.upkeep.ticks import repair_undrained
-from tests.engine.workflows.test_reruns import change, state
+from tests.engine.workflows.store.test_reruns import change, state
 from tests.tasks.canvas.test_canvas import OPERATOR
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.subscribing import add_subscription
 from tests.harness.base import ACME

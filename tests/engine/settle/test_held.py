@@ -252,7 +252,7 @@ def test_successes_wait_longer_for_a_write_only_while_they_are_fewer_than_the_pr
 
 @pytest.mark.promise("T09")
 def test_a_claim_waits_for_a_crash_from_the_moment_that_its_process_is_free(harness, monkeypatch):
-    monkeypatch.setattr("outbox_core.engine.dispatch.timings.CRASH_WAIT_S", 60)
+    monkeypatch.setattr("outbox_core.engine.run.timings.CRASH_WAIT_S", 60)
     worker = Worker(harness, 2)
     settler = settler_of(worker, processes=1)
     take_result = worker.held.take_result

@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.engine.model.work_kind import WorkKind
-from outbox_core.engine.settle.write_queue import MAX_GROUP_BYTES, Write, WriteQueue
+from outbox_core.engine.model.work_kind import MAX_GROUP_BYTES, WorkKind
+from outbox_core.engine.settle.write_queue import Write, WriteQueue
 from outbox_core.errors import TooLargeForCacheError, TransientError, WriteConflictError
 from outbox_core.stores.memory.clock import MemoryClock
 

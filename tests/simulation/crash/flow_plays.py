@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from celery import Celery
 
 from outbox_core import DurableTask, Limit, Outbox
-from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.limiters import Unused
 from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.model.stored_queues import limited_queue

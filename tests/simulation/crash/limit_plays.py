@@ -10,9 +10,9 @@ from weakref import WeakKeyDictionary
 from celery import Celery
 
 from outbox_core import DurableTask, Limit, Outbox
-from outbox_core.engine.limits.admission import Admission
 from outbox_core.engine.limits.charges import Key
-from outbox_core.engine.limits.upkeep import sweep_limits
+from outbox_core.engine.limits.claiming.admission import Admission
+from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.model.stored_queues import parked_queue
 from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call

@@ -18,7 +18,7 @@ from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Binding, Board, Card, CardChange
 from outbox_core.common.ids import join_key
-from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.run import slice as slices
 from outbox_core.engine.run.jobs import accept_claim, run_effect
 from outbox_core.engine.run.slice import run_slice

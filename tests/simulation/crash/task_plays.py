@@ -10,8 +10,8 @@ from outbox_core import DurableTask, Outbox
 from outbox_core.boards.model import Card
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.flow import NO_FLOW
+from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.model.stored_queues import large_queue
-from outbox_core.engine.run.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.run.running import acting_for, assigned
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.workflows.chords import CHECK, END

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.workflows.undos import UNDO
+from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.data import Retention
 from tests.simulation.crash.step_plays import (

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Card
-from outbox_core.engine.limits.admission import Admission
+from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from celery import Celery
 
 from outbox_core import DurableTask, Match, install
-from outbox_core.engine.dispatch.pool import Duties
+from outbox_core.engine.run.pool import Duties
 from outbox_core.settings import Settings
 from tests.simulation.workers.simulation import simulated
 from tests.simulation.workers.worker import SimulatedOutbox, Worker

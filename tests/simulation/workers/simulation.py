@@ -23,11 +23,12 @@ from tests.simulation.workers.threads import Process, Scheduler
 from tests.simulation.workers.worker import POOL, SimulatedOutbox, Worker
 
 _READING_TIME = (
-    *(f"stores.mongo.{name}" for name in ("abandoned", "admin", "audit", "maintenance", "metrics", "storage")),
-    *(f"engine.limits.{name}_mongo" for name in ("limiters", "survey")),
+    *(f"stores.mongo.{name}" for name in ("admin", "audit", "maintenance", "metrics", "storage")),
+    "engine.mongo.abandoned",
+    *(f"engine.limits.store.{name}_mongo" for name in ("limiters", "survey")),
 )
 _THREADED = (
-    "engine.dispatch.loop",
+    "engine.run.loop",
     "worker.service",
     "engine.dispatch.claimer",
     "engine.settle.settler",

@@ -4,11 +4,11 @@ from collections import deque
 from dataclasses import replace
 from functools import partial
 
-from outbox_core.engine.dispatch.pool import Duties
 from outbox_core.engine.model.hints import NoHints
 from outbox_core.engine.model.job import Job, Result
 from outbox_core.engine.model.outcomes import Crashed, Dropped, DropReason
 from outbox_core.engine.run.jobs import run_effect
+from outbox_core.engine.run.pool import Duties
 from outbox_core.engine.store.finding import WorkFinder
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings

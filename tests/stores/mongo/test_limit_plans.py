@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core import Limit
 from outbox_core.engine.limits.charges import Key
-from outbox_core.engine.limits.upkeep import sweep_limits
+from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.store.polling import Polling
 from tests.engine.limits.keyed import Keyed, by_key
 from tests.stores.mongo.test_query_plans import profiled

@@ -5,7 +5,7 @@ from celery import chord
 from celery.exceptions import ChordError
 
 from outbox_core import DurableTask
-from tests.engine.workflows.test_reruns import state
+from tests.engine.workflows.store.test_reruns import state
 from tests.tasks.canvas.test_canvas import OPERATOR
 
 pytestmark = pytest.mark.promise("T20")

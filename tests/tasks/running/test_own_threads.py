@@ -10,7 +10,7 @@ from celery.backends.rpc import RPCBackend
 
 from outbox_core import ConfigurationError
 from outbox_core.common.system import SystemClock
-from outbox_core.engine.run.cancellation import StopCheck
+from outbox_core.engine.model.cancellation import StopCheck
 from outbox_core.engine.run.running import acting_for
 
 

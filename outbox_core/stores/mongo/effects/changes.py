@@ -40,9 +40,9 @@ from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, effect_document
 from outbox_core.engine.store.relatives import stop_marks
 from outbox_core.engine.store.transitions_codec import NOW, despite_update, edge_filter, edge_update, revoke_update
-from outbox_core.engine.workflows.paths_codec import WITH_OPEN_WAIT
 from outbox_core.engine.workflows.steps import FailedSteps
-from outbox_core.engine.workflows.steps_codec import CONTINUED
+from outbox_core.engine.workflows.store.paths_codec import WITH_OPEN_WAIT
+from outbox_core.engine.workflows.store.steps_codec import CONTINUED
 from outbox_core.errors import ContentionError
 from outbox_core.stores.codec.audit import audit_document
 from outbox_core.stores.mongo.audit import audited, write_audits

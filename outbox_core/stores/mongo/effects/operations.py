@@ -9,7 +9,7 @@ import pymongo
 
 from outbox_core.admin.dead_letters import LetterKind
 from outbox_core.common.ids import TASKS, join_key
-from outbox_core.engine.limits.limiters_mongo import MongoLimiters
+from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
 from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.documents import raw, readable

@@ -18,8 +18,8 @@ from outbox_core.engine.mongo.documents import raw, whole_number
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.transactions import session_of, transacted
-from outbox_core.engine.pauses.pauses_codec import PAUSES
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.pauses.store.pauses_codec import PAUSES
 from outbox_core.engine.store.joins import aggregate_given
 from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import InvariantError

@@ -18,8 +18,8 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.store.chunks import CHUNKS
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.engine.workflows.chords_codec import CHORDS
-from outbox_core.engine.workflows.paths_codec import PATH_FIELDS
+from outbox_core.engine.workflows.store.chords_codec import CHORDS
+from outbox_core.engine.workflows.store.paths_codec import PATH_FIELDS
 from outbox_core.stores.codec.erasure import ERASED_MESSAGE
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import CHUNKS
-from outbox_core.engine.workflows.chords_codec import CHORDS, chord_key
+from outbox_core.engine.workflows.store.chords_codec import CHORDS, chord_key
 from outbox_core.stores.mongo.task_data.needed import NeededTasks
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.workflows.stand_ins import KEPT_AS
-from outbox_core.engine.workflows.undo_data import UNDONE_RENEWAL
+from outbox_core.engine.workflows.store.undo_data import UNDONE_RENEWAL
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
 from outbox_core.stores.mongo.task_data.base import DONE, ERASE, TaskCollections
 

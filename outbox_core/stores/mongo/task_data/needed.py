@@ -15,8 +15,8 @@ from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.transactions import session_of
-from outbox_core.engine.workflows.chords_codec import chord_key
 from outbox_core.engine.workflows.places import Place, root_key, stored_place
+from outbox_core.engine.workflows.store.chords_codec import chord_key
 from outbox_core.stores.mongo.task_data.base import DONE, TaskCollections, chord_ids_of
 
 if TYPE_CHECKING:

@@ -1,0 +1,190 @@
+"""Claim from a stored queue within its concurrency and rate limits.
+
+Such a claim is called an admission, and has these steps:
+
+1. Read the limiters that all effects need, some due effects and the due lines. If those limiters refuse, stop.
+2. Read the first calls of the tenants whose turn it is, and their other limiters; see `candidates.py`.
+3. Choose the calls that all their limiters allow; see `choice.py`.
+4. Take their permits, claim them, and give back what was not used; see `permits.py`.
+5. Reserve turns for the calls that must wait, and park those whose key is full; see `tickets.py` and `parking.py`.
+
+A worker that dies during step 4 leaves permits without claims, and these expire after RESERVED_FOR. If step 5 is lost,
+the next claim repeats it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from outbox_core.engine.limits.claiming import candidates
+from outbox_core.engine.limits.claiming.attempt import ClaimAttempt
+from outbox_core.engine.limits.claiming.reading import Reading
+from outbox_core.engine.limits.claiming.rules import Rules
+from outbox_core.engine.limits.survey import Source, SurveyRequest
+from outbox_core.engine.limits.turns import LimiterRef
+from outbox_core.engine.model.stored_queues import is_parked, limiter_key, parked_queue
+from outbox_core.engine.pauses.scopes import PauseKind
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from outbox_core.engine.model.effect import Claim
+    from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.store.handles import EngineStore
+
+ALL_TENANTS = ""
+"""Given to `is_closed` instead of a tenant's id, it asks whether the queue is closed to every tenant."""
+
+_MAX_STARTS = 32
+_MAX_READ_AHEAD = 16
+"""With up to this many tenants, the first read of a backlog includes their first effects, which saves a command."""
+
+_FIRST_BESIDE_LINES = 12
+"""How many of a tenant's first effects are read while lines supply most calls. They probably have a full key."""
+
+_MAX_PER_LINE = 8
+_SPARES_PER_LINE = 2
+
+
+def is_closed(runtime: EngineRuntime, queue: str, tenant_id: str) -> bool:
+    """Return whether this process knows, without a read, that a tenant's effects in a stored queue cannot start soon.
+
+    The cause is a whole limit's hold or rate, a batch that waits, or a missing task. `tenant_id` may be ALL_TENANTS.
+    """
+    queue = runtime.named_queue(queue)
+    quotas = runtime.quotas(limiter_key(queue))
+    controls = runtime.controls
+    if controls.is_unknown(queue):
+        return True
+    return bool(quotas) and (any(map(controls.is_closed, quotas)) or controls.is_filling(queue, tenant_id))
+
+
+class Admission:
+    """Claims from one stored queue within its limits. If tenants share a limit, it serves all tenants in turn.
+
+    For a task with a `Batch`, a claim gets one batch of each tenant. The batch has one permit, for the effect that
+    MongoDB claims last. Until that effect is claimed, the rest of the batch may still look unclaimed, so other workers
+    skip the tenant until their next poll.
+    """
+
+    def __init__(self, store: EngineStore, runtime: EngineRuntime, queue: str) -> None:
+        self.store = store
+        self._runtime = runtime
+        self._rules = rules = Rules(runtime, queue)
+        self._source = Source(rules.queue, runtime.default_queue)
+        self._batch = rules.flow.batch
+        self._is_for_lines = is_parked(queue)
+        self.across_tenants = rules.chooses_tenants(queue)
+        """Whether `claim` chooses the tenants itself."""
+        self.queue = parked_queue(rules.queue) if self._is_for_lines and not rules.spans_tenants else rules.queue
+        """The stored queue in which the next claim is planned. A claim across tenants reads the due lines anyway."""
+        self.last: ClaimAttempt
+        """The last claim, which says what should follow it. `claim` sets it."""
+
+    @classmethod
+    def of(cls, store: EngineStore, runtime: EngineRuntime, queue: str) -> Admission | None:
+        """Return an admission for a stored queue, or None if no limit currently applies to it."""
+        limited = runtime.limits.tenant_slots or runtime.quotas(limiter_key(queue)) or is_parked(queue)
+        return cls(store, runtime, queue) if limited else None
+
+    def read_controls(self) -> None:
+        """Read the holds and overrides again. A worker does not need this, because its polls refresh them."""
+        self._runtime.controls.update(self.store.limiters.controls(), self.store.maintenance.estimated_now())
+
+    def read_paused_tenants(self) -> list[str]:
+        """Read the ids of the tenants that are paused."""
+        scopes = [pause.scope for pause in self.store.pauses.all()]
+        return [scope.tenant_id for scope in scopes if scope.kind is PauseKind.TENANT]
+
+    @property
+    def group_size(self) -> int:
+        """How many tenants' effects one claim reads."""
+        return candidates.group_size(self._batch)
+
+    def time_to_start(self, tenant_id: str) -> float:
+        """Return the seconds until the holds, the rates, the batch and the turns of other queues allow a start."""
+        reading = self._read([tenant_id], 1, ())
+        now = reading.now
+        waits = [limit.wait_s for limit in reading.common]
+        if self._is_for_lines:
+            waits.append((self.store.lines.wake_times().get(self._rules.queue, now) - now).total_seconds())
+        elif self._batch and (due := self.store.surveys.waiting(self._source, [tenant_id], self._batch.size, now)):
+            waits.append(self._batch.choose(due, now).wait_s)
+        calls = candidates.Finder(self._runtime, reading, (), suspects=True).of_tenants([tenant_id], 1)
+        waits.append(min((call.wait_s for call in calls), default=0.0))
+        ahead = [other for limit in reading.limits.values() for other in limit.limiter.ahead]
+        return max(waits) or min(((other.until - now).total_seconds() for other in ahead), default=0.0)
+
+    def claim(
+        self,
+        tenant_ids: Sequence[str],
+        wanted: int,
+        *,
+        suspects: bool = True,
+        paused: Collection[str] | None = None,
+        if_refused: bool = False,
+        known: set[str] | None = None,
+    ) -> Claim | None:
+        """Claim up to `wanted` effects or batches, or return None. A full limit usually costs no write.
+
+        - Without `suspects`, it skips the effects that may be killing their workers.
+        - With `if_refused`, it claims only if the concurrency may have refused an earlier claim.
+        - If it chooses the tenants, `paused` gives the paused ones, and `known` those that are known to have due
+          effects. Each saves a read, and `known` is updated in place.
+        """
+        rules = self._rules
+        if_refused = if_refused and len(rules.quotas) == 1 and rules.is_plain
+        wanted = min(wanted, _MAX_STARTS)
+        reading = self._read(tenant_ids, wanted, sorted(known or ()))
+        served_ids = list(tenant_ids[:1] if self.across_tenants else tenant_ids)
+        if if_refused:
+            served_ids = [one for one in served_ids if any(limit.may_have_refused for limit in reading.common_to(one))]
+        self.last = ClaimAttempt(self.store, self._runtime, self.queue, reading, served_ids)
+        if paused is None:
+            paused = self.read_paused_tenants() if self.last.meets_other_tenants else ()
+        return self.last.claim(wanted, paused, known, suspects=suspects)
+
+    @property
+    def has_one_limit(self) -> bool:
+        """Whether the task or bot has at most one limit."""
+        return len(self._rules.own) <= 1
+
+    @property
+    def depends_on_ends(self) -> bool:
+        """Whether the end of a run can allow a start, by freeing a slot or after reporting its cost."""
+        rules = self._rules
+        has_concurrency = any(self._runtime.controls.stored.applied(quota).concurrency for quota in rules.quotas)
+        return has_concurrency or self._runtime.backlogs[rules.queue].has_concurrency or rules.flow.has_charges
+
+    def _read(self, tenant_ids: Sequence[str], wanted: int, known: Sequence[str]) -> Reading:
+        rules = self._rules
+        backlog = self._runtime.backlogs[rules.queue]
+        backlogged = known if self.across_tenants else tenant_ids
+        if not backlog.had_backlog or self._batch or is_parked(self.queue) or len(backlogged) > _MAX_READ_AHEAD:
+            backlogged = ()
+        if self.across_tenants:
+            common = [LimiterRef(quota, tenant_ids[0]) for quota in rules.quotas if not quota.is_divided]
+        else:
+            common = [LimiterRef(quota, one) for one in tenant_ids for quota in rules.quotas if not quota.per_key]
+        freed = [one for one in backlog.take_freed() if self.across_tenants or one.tenant_id in tenant_ids]
+        refs = {ref.key: ref for ref in (*freed, *common)}
+        line_keys = [key for key, ref in refs.items() if rules.may_park and ref.quota.is_divided]
+        reads_due_lines = self._is_for_lines or (self.across_tenants and rules.may_park)
+        digest = rules.digest if reads_due_lines else ""
+        concurrencies = [quota.concurrency for quota in rules.own if quota.concurrency]
+        per_tenant = candidates.calls_per_tenant(wanted, len(backlogged) or 1)
+        request = SurveyRequest(
+            keys=list(refs),
+            tenant_ids=None if self.across_tenants else tenant_ids,
+            backlogged=backlogged,
+            per_tenant=min(per_tenant, _FIRST_BESIDE_LINES) if backlog.had_lines and rules.has_keys else per_tenant,
+            line_keys=line_keys,
+            with_due_lines=reads_due_lines,
+            rules=digest if self._is_for_lines or (reads_due_lines and backlog.has_outdated_lines) else "",
+            per_line=min(wanted, _MAX_PER_LINE, *concurrencies) + _SPARES_PER_LINE,
+        )
+        reading = Reading(self.store.surveys, self._source, rules, request, refs.values(), common)
+        backlog.had_backlog = not reading.is_complete
+        backlog.had_lines = any(line.first for line in reading.lines.values())
+        backlog.has_outdated_lines = bool(digest) and any(line.rules != digest for line in reading.lines.values())
+        return reading

@@ -1,0 +1,201 @@
+"""Find the calls that a claim considers: those of the tenants whose turn it is, and those behind a full key."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, TypeAlias
+
+from outbox_core.common.limits import MAX_COMMAND_ROWS, MAX_SHARED_TENANTS
+from outbox_core.engine.limits.charges import read_charges
+from outbox_core.engine.limits.choice import Candidate, alternating
+from outbox_core.engine.limits.claiming.reading import claim_order
+from outbox_core.engine.model.flow import BACKFILL_RANK
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping, Sequence
+
+    from outbox_core.engine.limits.claiming.reading import Reading
+    from outbox_core.engine.limits.lines import Row
+    from outbox_core.engine.model.batches import Batch
+    from outbox_core.engine.runtime import EngineRuntime
+
+Waiting: TypeAlias = "Mapping[str, Sequence[Candidate]]"
+"""The calls of each tenant that has any, in claim order."""
+
+_SPARE_OFFERS = 16
+"""How many more effects than it wants a claim reads, because concurrent claims read the same ones."""
+
+_MAX_CONSIDERED = 256
+"""Once a claim has met this many calls that it may park, it reads no further tenants."""
+
+_SEARCHED = 32
+_SEARCHED_IN_BULK = 256
+
+
+def group_size(batch: Batch | None) -> int:
+    """Return how many tenants' effects one claim reads."""
+    return min(MAX_SHARED_TENANTS, MAX_COMMAND_ROWS // batch.size) if batch else MAX_SHARED_TENANTS
+
+
+def calls_per_tenant(count: int, tenants: int) -> int:
+    """Return how many effects of each tenant a claim of `count` reads."""
+    return 2 + (2 * count + _SPARE_OFFERS) // tenants
+
+
+class Finder:
+    """Finds the candidates of one claim. The number of commands does not grow with the tenants that can be served."""
+
+    def __init__(self, runtime: EngineRuntime, reading: Reading, paused: Collection[str], *, suspects: bool) -> None:
+        self._runtime = runtime
+        self._reading = reading
+        self._queue = reading.source.queue
+        self._batch = reading.rules.flow.batch
+        self._backlog = runtime.backlogs[self._queue]
+        self._paused = paused
+        self._suspects = suspects
+        self._sampled = _by_tenant(reading.first.due)
+        self._parked = {} if self._batch else _by_tenant(reading.parked_rows())
+
+    def of_lines(self) -> list[Candidate]:
+        """Return the first calls of the lines that were read."""
+        return alternating(self._candidates(self._parked).values())
+
+    def of_sample(self) -> list[Candidate]:
+        """Return the calls that the first read has found. They show what a queue waits for, but are not its first."""
+        tenant_ids = {*self._sampled, *self._parked}
+        return [] if self._batch else alternating(self._merged(sorted(tenant_ids), self._sampled).values())
+
+    def of_tenants(self, tenant_ids: Sequence[str], count: int) -> list[Candidate]:
+        """Return the first calls of these tenants, for a claim of `count`."""
+        return alternating(self._merged(tenant_ids, self._due(tenant_ids, count)).values())
+
+    def of_next_tenants(self, last_tenant: str, count: int, known: set[str] | None) -> list[Candidate]:
+        """Return the calls of the tenants whose turn is next. Those with live work precede those with only a backfill.
+
+        `known` has the tenants that are known to have due effects. It saves a read, and is updated in place.
+        """
+        reading = self._reading
+        if known is None:
+            known = set() if reading.is_complete else set(reading.surveys.due_tenants(reading.source, reading.now))
+        elif reading.is_complete:
+            known.clear()
+        known.update(self._sampled, self._parked)
+        eligible = known.difference(self._paused, self._runtime.controls.filling_tenants(self._queue))
+        remaining = sorted(eligible, key=lambda one: (one <= last_tenant, one))
+        chosen = self._of_first_tenants(remaining, count, known)
+        has_backfill = any(calls[0].row.get("rank") == BACKFILL_RANK for calls in chosen.values())
+        if has_backfill and len(remaining) > 1:
+            live = reading.surveys.with_live_work(reading.source, remaining)
+            chosen = self._of_first_tenants([one for one in remaining if one in live], count, known) or chosen
+        return alternating(chosen.values())
+
+    def _of_first_tenants(self, tenant_ids: Sequence[str], count: int, known: set[str]) -> Waiting:
+        """Return the calls of the first group of tenants that can start any. Drops idle tenants from `known`."""
+        remaining = list(tenant_ids)
+        size = min(count + 1, group_size(self._batch))
+        while group := remaining[:size]:
+            due = self._due(group, count)
+            known.difference_update(set(group) - due.keys())
+            waiting = self._merged(group, due)
+            if any(_waits_only_for_whole_limits(call) for calls in waiting.values() for call in calls):
+                return waiting
+            del remaining[:size]
+            size = group_size(self._batch)
+            if self._reading.rules.has_keys and len(self._reading.calls) >= _MAX_CONSIDERED:
+                self._backlog.last_tenant = group[-1]
+                break
+        return {}
+
+    def _due(self, tenant_ids: Sequence[str], count: int) -> Mapping[str, Sequence[Row]]:
+        """Return each tenant's first due effects that have no permit. A complete survey saves the read."""
+        reading = self._reading
+        size = self._batch.size + 1 if self._batch else calls_per_tenant(count, len(tenant_ids))
+        rows = reading.first.due if reading.first.is_complete else self._read_ahead(tenant_ids)
+        if rows is None:
+            rows = reading.surveys.waiting(reading.source, tenant_ids, size, reading.now, reading.permitted_ids)
+        found = _by_tenant(row for row in rows if row["_id"] not in reading.permitted_ids)
+        reading.is_complete &= all(len(own) <= size for own in found.values())
+        return {tenant_id: found[tenant_id][:size] for tenant_id in tenant_ids if tenant_id in found}
+
+    def _read_ahead(self, tenant_ids: Sequence[str]) -> Sequence[Row] | None:
+        """Return the tenants' first effects if the survey has them, and other claims are not taking all of them."""
+        reading = self._reading
+        first_due = reading.first.first_due
+        for rows in map(first_due.get, tenant_ids):
+            if rows is None or (rows and all(row["_id"] in reading.permitted_ids for row in rows)):
+                return None
+        return [row for tenant_id in tenant_ids for row in first_due[tenant_id]]
+
+    def _merged(self, tenant_ids: Sequence[str], due: Mapping[str, Sequence[Row]]) -> Waiting:
+        """Return the tenants' parked and other calls together."""
+        return self._candidates({one: [*self._parked.get(one, ()), *due.get(one, ())] for one in tenant_ids})
+
+    def _candidates(self, rows_by_tenant: Mapping[str, Sequence[Row]]) -> Waiting:
+        runs: list[Sequence[Row]] = []
+        for tenant_id, found in rows_by_tenant.items():
+            rows = sorted(self._reading.have_charges(found), key=claim_order)
+            if tenant_id in self._paused or not rows:
+                continue
+            if self._batch is None:
+                runs += [[row] for row in rows]
+            elif batch := self._full_batch(self._batch, tenant_id, rows):
+                runs.append(batch)
+        waiting: dict[str, list[Candidate]] = {}
+        for call in self._reading.candidates(runs, suspects=self._suspects):
+            waiting.setdefault(call.tenant_id, []).append(call)
+        return waiting
+
+    def _full_batch(self, batch: Batch, tenant_id: str, due: Sequence[Row]) -> Sequence[Row]:
+        """Return a tenant's batch if it can start. Otherwise note how long it waits for more calls."""
+        now = self._reading.now
+        effects, wait_s = batch.choose(due, now)
+        self._runtime.controls.note_filling(self._queue, tenant_id, now, wait_s)
+        if not wait_s:
+            return effects
+        limit = self._reading.common_to(tenant_id)[0]
+        limit.wait_s = min(limit.wait_s or wait_s, wait_s)
+        limit.is_reserved = True
+        return ()
+
+    def of_other_keys(self) -> list[Candidate]:
+        """Return the calls of the next keys of the limit that refuses most calls, to pass a full key's backlog.
+
+        Each claim continues where the last has stopped. A search begins at a random key, so that workers read different
+        calls, and ends once it has seen every key without finding a call that can start.
+        """
+        reading = self._reading
+        backlog = self._backlog
+        obstacles = (call.behind or call.blocker() for call in reading.calls.values())
+        refusals = Counter(one.ref.quota for one in obstacles if one and one.quota.per_key)
+        if not refusals:
+            backlog.searched_to = None
+            return []
+        quota = max(refusals, key=refusals.__getitem__)
+        after = backlog.searched_to
+        if after is None:
+            after = f"{int(self._runtime.entropy.jitter() * 2**32) % 2**16:04x}"
+        now = self._runtime.clock.monotonic()
+        size = _SEARCHED if backlog.is_busy(now) or now < backlog.bulk_at else _SEARCHED_IN_BULK
+        rows = reading.surveys.of_later_keys(reading.source, quota.key, after, size, reading.now)
+        calls = alternating(
+            self._candidates(_by_tenant(row for row in rows if row["_id"] not in reading.calls)).values()
+        )
+        is_at_end = len(rows) < size
+        backlog.search_ends = 0 if any(call.can_start for call in calls) else backlog.search_ends + is_at_end
+        backlog.searched_to = "" if is_at_end else quota.digest_in(read_charges(rows[-1]))
+        if backlog.search_ends > 1:
+            backlog.search_ends = 0
+            backlog.searched_to = None
+        return calls
+
+
+def _waits_only_for_whole_limits(call: Candidate) -> bool:
+    """Return whether a call waits at most for whole limits."""
+    return call.behind is None and not any(limit.quota.is_divided for limit in call.refusing())
+
+
+def _by_tenant(rows: Iterable[Row]) -> dict[str, list[Row]]:
+    found: dict[str, list[Row]] = {}
+    for row in rows:
+        found.setdefault(row["tenant_id"], []).append(row)
+    return found

@@ -1,0 +1,1 @@
+"""The stored form of limiters and lines, and their MongoDB commands."""

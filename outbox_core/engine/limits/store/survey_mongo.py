@@ -1,0 +1,232 @@
+"""Make the reads of a claim under limits on MongoDB."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import is_id, join_key
+from outbox_core.common.payload import stored_text
+from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS
+from outbox_core.engine.limits.limiters import ROW_FIELDS, Limiter
+from outbox_core.engine.limits.lines import LINE, Line, line_id
+from outbox_core.engine.limits.store.limiters_codec import LIMITERS, control_ids, decode_controls
+from outbox_core.engine.limits.store.lines_mongo import IS_PARKED, decode_line
+from outbox_core.engine.limits.survey import MAX_DUE_LINES, Survey
+from outbox_core.engine.model.chunks import CHUNK_CHARS
+from outbox_core.engine.model.flow import BACKFILL_RANK
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import parked_queue
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import CLAIM_ORDER
+from outbox_core.engine.mongo.locks import claimable, locked_ids
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.joins import aggregate_given
+from outbox_core.engine.store.polling import Polling
+from outbox_core.engine.store.queues_codec import one_queue
+from outbox_core.engine.store.transitions_codec import DUE, NOW
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+    from datetime import datetime
+
+    from pymongo.database import Database
+
+    from outbox_core.engine.limits.lines import Row
+    from outbox_core.engine.limits.survey import Source, SurveyRequest
+
+    Stages = list[dict[str, Any]]
+
+HAS_KEYS = {"state": State.PENDING.value, LIMIT_KEYS: {"$exists": True}}
+"""The filter of the index `keyed`, which a query must include to use it. Changing it needs a schema step."""
+
+_FEW_DUE = 16
+"""The most due effects in a complete survey. It reads one more, to detect a longer backlog."""
+
+_LIVE_SAMPLE = 500
+"""The most effects that a search for live work reads. The tenants that it misses still get their usual turns."""
+
+_BATCH = 10_000
+_ANY_TENANT = {"$gt": ""}
+_ONE_DOCUMENT = {"$unionWith": {"pipeline": [{"$documents": [{"_id": ""}]}]}}
+"""Without any document in a result, the server's time would need another command."""
+
+_MESSAGE = {"$cond": [{"$eq": [{"$type": "$message"}, "string"]}, "$message", ""]}
+_CHUNKS = {"$cond": [{"$isArray": "$chunks"}, {"$size": "$chunks"}, 0]}
+_CHOICE_FIELDS = dict.fromkeys((*ROW_FIELDS, "batch_limit", "error_class", "rank", "unique_key", CHARGES), 1)
+_WAITING_FIELDS = {
+    **_CHOICE_FIELDS,
+    "bytes": {"$add": [{"$strLenBytes": _MESSAGE}, {"$multiply": [_CHUNKS, CHUNK_CHARS]}]},
+}
+
+
+class MongoSurveys:
+    """`Surveys` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database
+        latest = database.with_options(codec_options=TOLERANT, read_concern=LOCAL)
+        self._limiters = latest[LIMITERS]
+        self._effects = latest[EFFECTS]
+
+    def survey(self, source: Source, request: SurveyRequest) -> Survey:
+        tenants = _ANY_TENANT if request.tenant_ids is None else {"$in": list(request.tenant_ids)}
+        pipeline: Stages = [
+            {"$match": {"queue": one_queue(*source), "state": State.PENDING.value, "tenant_id": tenants, **DUE}},
+            {"$limit": _FEW_DUE + 1},
+            {"$sort": dict(CLAIM_ORDER)},
+            {"$project": _WAITING_FIELDS},
+        ]
+        if request.keys:
+            pipeline.append(_from_limiters(_with_permitted(_limiter_ids(request.keys), tenants)))
+        if request.backlogged:
+            tenant_ids = {"$literal": [{"tenant_id": one} for one in request.backlogged]}
+            due_now = {"queue": one_queue(*source), "state": State.PENDING.value, **DUE}
+            pipeline.append(
+                {"$unionWith": {"pipeline": [{"$documents": tenant_ids}, _first(due_now, request.per_tenant)]}}
+            )
+        if request.line_keys or request.with_due_lines:
+            pipeline.append(_from_limiters(self._line_stages(source.queue, request)))
+        # Of these two indexes, only "queued" can be searched by tenant.
+        index = "due" if request.tenant_ids is None else "queued"
+        with translated():
+            found = list(self._effects.aggregate([*pipeline, {"$set": {"now": NOW}}], hint=index, batchSize=_BATCH))
+        # The result mixes effects with limiters, lines and tenants, which each have a field of their own.
+        due = [document for document in found if document.keys().isdisjoint(("permitted", "first", "rows"))]
+        first_due = {document["tenant_id"]: _own_rows(document) for document in found if "rows" in document}
+        lines = [self._line(document, request.per_line) for document in found if "first" in document]
+        return replace(
+            self._decode(found, request.keys),
+            lines={line.limiter_key: line for line in lines},
+            due=_intact(due),
+            first_due={one: rows for one, rows in first_due.items() if not any(row.get("unique_key") for row in rows)},
+            # `waiting` checks whether unique tasks are locked.
+            is_complete=len(due) <= _FEW_DUE and not any(effect.get("unique_key") for effect in due),
+        )
+
+    def _line_stages(self, queue: str, request: SurveyRequest) -> Stages:
+        ids = [line_id(key, queue) for key in request.line_keys]
+        stages: Stages = [{"$match": {"_id": {"$in": ids}}}]
+        if request.with_due_lines:
+            in_order: Stages = [{"$match": {"of_queue": queue}}, {"$sort": {"wake_at": 1}}, {"$limit": MAX_DUE_LINES}]
+            due = [*in_order, {"$match": {"_id": {"$nin": ids}, "$expr": {"$lte": ["$wake_at", NOW]}}}]
+            stages = [*stages, _from_limiters(due)] if ids else due
+        if request.rules:
+            outdated = {"of_queue": queue, "rules": {"$ne": request.rules}}
+            stages.append(_from_limiters([{"$match": outdated}, {"$sort": {"rules": 1}}, {"$limit": MAX_DUE_LINES}]))
+        first = [
+            {"$match": {"queue": parked_queue(queue), **IS_PARKED}},
+            {"$sort": dict(CLAIM_ORDER)},
+            {"$limit": request.per_line + 1},
+            {"$project": {**_CHOICE_FIELDS, LINE: 1}},
+        ]
+        join = {"from": EFFECTS, "localField": "limiter", "foreignField": LINE, "as": "first"}
+        return [*stages, {"$match": {"of_queue": queue}}, {"$lookup": {**join, "pipeline": first}}]
+
+    def _line(self, document: Mapping[str, Any], per_line: int) -> Line:
+        first = self._unlocked(document["first"][:per_line])
+        return decode_line(document, first, has_more=len(first) < len(document["first"]))
+
+    def _unlocked(self, found: Sequence[Row]) -> list[Row]:
+        rows = _intact(found)
+        locked = set(locked_ids(self._effects, {"$in": list({row["tenant_id"] for row in rows})}, rows))
+        return [row for row in rows if row["_id"] not in locked]
+
+    def limiters(self, source: Source, keys: Collection[str]) -> Survey:
+        ids = [*_limiter_ids(keys), *(line_id(key, source.queue) for key in keys)]
+        pipeline = [*_with_permitted(ids, _ANY_TENANT), _ONE_DOCUMENT, {"$set": {"now": NOW}}]
+        with translated():
+            found = list(self._limiters.aggregate(pipeline, batchSize=_BATCH))
+        lines = [decode_line(document) for document in found if stored_text(document, "of_queue")]
+        return replace(self._decode(found, keys), lines={line.limiter_key: line for line in lines})
+
+    def _decode(self, found: Sequence[Mapping[str, Any]], keys: Collection[str]) -> Survey:
+        now = found[0]["now"] if found else server_now(self._database)
+        stored = {document["_id"]: document for document in found if "permitted" in document}
+        return Survey(
+            now=now,
+            limiters={key: Limiter.of(stored.get(key, {}), now) for key in keys},
+            controls=decode_controls(stored.values()),
+            permitted={row["_id"]: row for one in stored.values() for row in one["permitted"]},
+        )
+
+    def due_tenants(self, source: Source, now: datetime) -> Sequence[str]:
+        waiting = Polling(self._effects.database).due_tenants(source.queue, now, source.default_queue)
+        return [one.tenant_id for one in waiting]
+
+    def with_live_work(self, source: Source, tenant_ids: Collection[str]) -> frozenset[str]:
+        due = _due(source, estimated_now(self._database))
+        query = {**due, "tenant_id": {"$in": list(tenant_ids)}, "rank": {"$lt": BACKFILL_RANK}}
+        with translated():
+            found = self._effects.find(query, {"_id": 0, "tenant_id": 1}).hint("queued").limit(_LIVE_SAMPLE)
+            return frozenset(effect["tenant_id"] for effect in found.batch_size(_LIVE_SAMPLE))
+
+    def waiting(
+        self, source: Source, tenant_ids: Sequence[str], limit: int, now: datetime, skipped_ids: Collection[str] = ()
+    ) -> Sequence[Row]:
+        query = {**_due(source, now), "_id": {"$nin": list(skipped_ids)}}
+        rows = self._first_of_each(query, limit, tenant_ids) if len(tenant_ids) > 1 else None
+        if rows is not None and not any(locked_ids(self._effects, {"$in": list(tenant_ids)}, rows)):
+            return rows
+        queries = [{**query, "tenant_id": tenant_id} for tenant_id in tenant_ids]
+        return [row for one in queries for row in claimable(self._effects, one, _WAITING_FIELDS, limit)]
+
+    def _first_of_each(self, query: Mapping[str, Any], limit: int, tenant_ids: Sequence[str]) -> list[dict[str, Any]]:
+        """Return each tenant's first `limit` matching effects in claim order, with one command."""
+        tenants = [{"tenant_id": one} for one in tenant_ids]
+        with translated():
+            found = aggregate_given(self._effects.database, tenants, [_first(query, limit)])
+            return [row for one in found for row in _own_rows(one)]
+
+    def of_tenants(self, source: Source, tenant_ids: Collection[str], limit: int, now: datetime) -> Sequence[Row]:
+        return self._find({**_due(source, now), "tenant_id": {"$in": list(tenant_ids)}}, "queued", limit)
+
+    def of_keys(self, source: Source, keys: Collection[str], limit: int, now: datetime) -> Sequence[Row]:
+        return self._find({**_due(source, now), LIMIT_KEYS: {"$exists": True, "$in": list(keys)}}, "keyed", limit)
+
+    def of_later_keys(self, source: Source, limit_key: str, after: str, limit: int, now: datetime) -> Sequence[Row]:
+        later = {"$gt": join_key(limit_key, after), "$lt": join_key(limit_key, "~")}
+        query = {**_due(source, now), LIMIT_KEYS: {"$exists": True, "$elemMatch": later}}
+        return self._unlocked(self._find(query, "keyed", limit))
+
+    def _find(self, query: Mapping[str, Any], index: str, limit: int) -> list[Row]:
+        """Until its index is built, a search finds nothing, and the calls are reached in their order."""
+        with UnlessIndexIsPending(), translated():
+            return _intact(list(self._effects.find(query, _CHOICE_FIELDS, hint=index, limit=limit, batch_size=limit)))
+        return []
+
+
+def _due(source: Source, now: datetime) -> dict[str, Any]:
+    return {"queue": one_queue(*source), "state": State.PENDING.value, "not_before": {"$lte": now}}
+
+
+def _first(query: Mapping[str, Any], limit: int) -> dict[str, Any]:
+    """Return the stage that adds a tenant's first matching effects in claim order to its document, as `rows`."""
+    first = [{"$match": query}, {"$sort": dict(CLAIM_ORDER)}, {"$limit": limit}, {"$project": _WAITING_FIELDS}]
+    join = {"from": EFFECTS, "localField": "tenant_id", "foreignField": "tenant_id", "as": "rows"}
+    return {"$lookup": {**join, "pipeline": first}}
+
+
+def _own_rows(tenant: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [row for row in tenant["rows"] if row["tenant_id"] == tenant["tenant_id"]]
+
+
+def _intact(rows: Sequence[Row]) -> list[Row]:
+    return [row for row in rows if is_id(row.get("tenant_id"))]
+
+
+def _limiter_ids(keys: Collection[str]) -> list[str]:
+    return [*keys, *control_ids(keys)]
+
+
+def _from_limiters(stages: Stages) -> dict[str, Any]:
+    return {"$unionWith": {"coll": LIMITERS, "pipeline": stages}}
+
+
+def _with_permitted(ids: Sequence[str], tenants: object) -> Stages:
+    """Return the stages that read documents by id, each with the effects that have its permits."""
+    join = {"from": EFFECTS, "localField": "permits.effect_id", "foreignField": "_id", "as": "permitted"}
+    effects = [{"$match": {"tenant_id": tenants}}, {"$project": dict.fromkeys(ROW_FIELDS, 1)}]
+    return [{"$match": {"_id": {"$in": list(ids)}}}, {"$lookup": {**join, "pipeline": effects}}]

@@ -1,0 +1,174 @@
+"""The stored form of a task's steps and signals, which are objects in its document, keyed by position."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from pydantic import TypeAdapter
+
+from outbox_core.common.payload import stored_text
+from outbox_core.engine.model.chunks import chunk_ids
+from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import large_queue
+from outbox_core.engine.mongo.decoding import with_chunks
+from outbox_core.engine.workflows.paths import read_open_wait
+from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Workflow, wait_target
+from outbox_core.engine.workflows.store.paths_codec import RUN_NOTES, path_values
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+    from outbox_core.engine.workflows.paths import PathChange
+    from outbox_core.engine.workflows.steps import FailedSteps, Wait
+
+WORKFLOW_FIELDS = (
+    "steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay", "error_step", "patches",
+    "unreached", "undos", "undone_by", *RUN_NOTES,
+)  # fmt: skip
+CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "done_at": None}
+"""A filter for the replaced tasks that wait for the last task of a canvas to take over their ids."""
+
+WOKEN = "woken"
+"""The field that changes when a signal or a call's result makes a task due.
+
+Workers watch it in their change streams, and read the task's queue from its value.
+"""
+
+
+def woken_value(count: int, queue: str) -> str:
+    """Return a value of WOKEN. `count` makes it differ from the task's earlier values, so that the change is seen."""
+    return f"{count}|{queue}"
+
+
+@cache
+def _adapter() -> TypeAdapter[Workflow]:
+    return TypeAdapter(Workflow)
+
+
+def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
+    """Decode the steps and signals of an effect, if it has any. Raises ValueError if they are malformed."""
+    if document.keys().isdisjoint(WORKFLOW_FIELDS):
+        return None
+    workflow = _adapter().validate_python({name: document[name] for name in WORKFLOW_FIELDS if name in document})
+    if document.get("received") != (workflow.received or None):  # Updates compare the stored value.
+        raise ValueError("received is not a positive number")
+    if any(step.signal is not None and step.signal not in workflow.signals for step in workflow.steps.values()):
+        raise ValueError("a step has taken a signal that is not stored")
+    return replace(workflow, open_wait=read_open_wait(document))
+
+
+def step_update(
+    position: int, step: StoredStep, retries: int, lease_ends: datetime | None, path: PathChange | None
+) -> dict[str, Any]:
+    """Return the update that records a step.
+
+    It is not a pipeline, which would cost more with each earlier step. It resets `attempts`, because a task that has
+    stored a step has made progress since its earlier crashes.
+    """
+    fields: dict[str, Any] = {f"steps.{position}": _step_document(step), "attempts": 0}
+    if path is not None:
+        fields |= path_values(path)
+    if retries and step.is_progress:
+        fields["retries_base"] = retries
+    if lease_ends is not None:
+        fields["not_before"] = lease_ends
+    if step.is_progress:
+        fields["waiting_since"] = None
+    update = {"$set": {name: value for name, value in fields.items() if value is not None}}
+    removed = {name: "" for name, value in fields.items() if value is None}
+    return {**update, "$unset": removed} if removed else update
+
+
+def failed_steps_fields(failed: FailedSteps) -> dict[str, Any]:
+    """Return the fields of a pipeline that removes failed steps."""
+    fields: dict[str, Any] = {f"steps.{position}": "$$REMOVE" for position in failed.positions}
+    fields["set_aside"] = {"$literal": list(map(_step_document, failed.set_aside))} if failed.set_aside else "$$REMOVE"
+    return fields
+
+
+def wait_fields(wait: Wait) -> dict[str, Any]:
+    """Return the fields of a pipeline that suspends a task."""
+    fields: dict[str, Any] = {"waits_for": {"$literal": wait.target}} if wait.target else {}
+    if wait.new_step is not None:
+        position, step = wait.new_step
+        fields |= {f"steps.{position}": {"$literal": _step_document(step)}, "attempts": 0}
+    return fields
+
+
+def delivery_update(
+    queue: str, received: int, position: int, item: StoredStep | Signal, *, announces: bool = True
+) -> list[dict[str, Any]]:
+    """Return the update that stores a signal or the result of a call, and makes the task due if it waits for `item`.
+
+    With `announces`, the update then also sets WOKEN, so that a worker learns of the task at once.
+    """
+    entry: dict[str, Any]
+    large: dict[str, Any] = {}
+    if isinstance(item, Signal):
+        entry = {f"signals.{position}": {"$literal": dict(vars(item))}}
+        target = wait_target(StepKind.WAIT_FOR, item.name)
+    else:
+        entry = {f"steps.{position}": {"$literal": _step_document(item)}}
+        target = wait_target(item.kind, item.name)
+        if ids := chunk_ids(item.value):
+            queue = large_queue(queue)
+            large = {"queue": {"$literal": queue}, "chunks": with_chunks(ids)}
+    waits = {"$eq": ["$waits_for", {"$literal": target}]}
+    fields = {
+        **large,
+        "received": received + 1,
+        "not_before": {"$cond": [waits, {"$min": ["$not_before", "$$NOW"]}, "$not_before"]},
+    }
+    if announces:
+        fields[WOKEN] = {"$cond": [waits, {"$literal": woken_value(received + 1, queue)}, f"${WOKEN}"]}
+    if isinstance(item, StoredStep) and item.is_progress:
+        fields["retries_base"] = {"$cond": ["$retries", "$retries", "$$REMOVE"]}
+    # Two stages, because an object would be merged into the one that it replaces.
+    return [{"$set": {**fields, **dict.fromkeys(entry, "$$REMOVE")}}, {"$set": entry}]
+
+
+def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[Signal]]:
+    """Return the fields that a replacement inherits with a task's id, and the signals that the task has consumed.
+
+    The fields include the unread signals and the undos.
+    """
+    fields: dict[str, Any] = {"replacement": stored_text(replaced, "claim_id")}
+    if first_ids := replaced.get("first_replaced_by") or replaced.get("replaced_by"):
+        fields["first_replaced_by"] = first_ids
+    if unique_key := stored_text(replaced, "unique_key"):
+        fields["unique_key"] = unique_key
+    try:
+        workflow = decode_workflow(replaced)
+    except ValueError:
+        return fields, []
+    if workflow is not None and (undos := [undo for _at, undo in sorted(workflow.undos.items()) if undo.signature]):
+        fields["undos"] = {str(at): replace(undo, use=0).document() for at, undo in enumerate(undos)}
+        fields["has_undo"] = True
+    if workflow is None or not workflow.received:
+        return fields, []
+    remaining = workflow.unread_signals()
+    fields["signals"] = {str(position): dict(vars(signal)) for position, signal in enumerate(remaining)}
+    fields["received"] = workflow.received + 1  # A sender that read the old positions must read again.
+    unread = set(remaining)
+    return fields, [signal for signal in workflow.signals.values() if signal not in unread]
+
+
+def signal_receipt_key(effect_id: str, signal_id: str) -> str:
+    """Return the key of the receipt which records that a task consumed a signal before it was replaced."""
+    return f"outbox-signal-{effect_id}|{signal_id}"
+
+
+def _step_document(step: StoredStep) -> dict[str, Any]:
+    document = {name: value for name, value in vars(step).items() if value}
+    document["kind"] = step.kind.value
+    if step.signal is not None:
+        document["signal"] = step.signal
+    if step.children:
+        document["children"] = list(step.children)
+    if step.digests:
+        document["digests"] = list(step.digests)
+    return document

@@ -1,0 +1,199 @@
+"""Read and write a task's steps and signals on MongoDB.
+
+A step is fenced by the run's `claim_id`. A signal or a call's result comes from another process, which has no claim.
+Its write instead requires the task's `received` count to be unchanged since the process read it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.limits import DONE_TTL
+from outbox_core.common.payload import stored_text
+from outbox_core.engine.model import states
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.stored_values import StoredValue
+from outbox_core.engine.mongo.client import LINEARIZABLE
+from outbox_core.engine.mongo.decoding import why_invalid
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.transactions import session_of
+from outbox_core.engine.store.base import EffectCollections
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.results_codec import NOT_RELAYED, RESULTS, value_document
+from outbox_core.engine.store.transitions_codec import edge_filter
+from outbox_core.engine.workflows.steps import MAX_SIGNALS, Caller, Recipient, RevokedError, Workflow
+from outbox_core.engine.workflows.store.steps_codec import (
+    CONTINUED,
+    WORKFLOW_FIELDS,
+    continuing_fields,
+    decode_workflow,
+    delivery_update,
+    signal_receipt_key,
+    step_update,
+)
+from outbox_core.errors import ClaimLostError, InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.model.effect import Claim
+    from outbox_core.engine.workflows.paths import PathChange
+    from outbox_core.engine.workflows.steps import Signal, StoredStep
+
+INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "replacement")
+
+
+class StepWrites(EffectCollections):
+    """The methods of `EffectStore` for steps and signals."""
+
+    def record_step(
+        self,
+        claim: Claim,
+        position: int,
+        step: StoredStep,
+        transaction: Transaction | None = None,
+        lease_ends: datetime | None = None,
+        *,
+        path: PathChange | None = None,
+    ) -> None:
+        retries = claim.effects[0].call.retries if claim.effects[0].call else 0
+        self._write_in_run(claim, step_update(position, step, retries, lease_ends, path), transaction)
+
+    def _write_in_run(self, claim: Claim, update: Mapping[str, Any], transaction: Transaction | None = None) -> None:
+        """Update the claim's only task. Raises ClaimLostError, or after the write RevokedError."""
+        effect_id = claim.effects[0].effect_id
+        query = edge_filter(states.RENEW, self._tenant, [effect_id], claim.claim_id)
+        if self._update({**query, "revoked": {"$ne": True}}, update, transaction):
+            return
+        if self._update(query, update, transaction):
+            raise RevokedError(f"{effect_id}: the task was revoked")
+        raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
+
+    def recipient(
+        self, task_id: str, transaction: Transaction | None = None, *, signal_id: str = ""
+    ) -> Recipient | None:
+        task = self._read_inbox(self._task(task_id) | NOT_RELAYED, signal_id, transaction)
+        if task is None:
+            return None
+        received = task.get("received", 0)
+        is_count = type(received) is int and (received > 0 or "received" not in task)  # Updates compare it.
+        if task.get("is_damaged") or not is_count:
+            raise InvalidInputError(f"the stored task {task_id} is malformed: its signals cannot be read")
+        names = task["signal_names"]
+        if signal_id and task.get("replacement") and not names:
+            query = {"_id": {"$in": [signal_receipt_key(task["_id"], signal_id)]}}
+            names = [receipt.get("value") for receipt in self._find(RESULTS, query, ["value"], hint=[("_id", 1)])]
+        return Recipient(
+            tenant_id=self._tenant,
+            task_id=task_id,
+            state=stored_text(task, "state"),
+            queue=stored_text(task, "queue"),
+            open=task.get("state") != State.DONE or StoredEffect(task).is_continued,
+            received=received,
+            signals=task["signal_count"],
+            size=task["signal_bytes"],
+            has_signal=bool(names),
+            signal_name=next((name for name in names if isinstance(name, str)), ""),
+        )
+
+    def deliver(self, recipient: Recipient, signal: Signal) -> bool:
+        query = {**self._task(recipient.task_id), "received": recipient.received or None}
+        query["$or"] = [{"state": {"$ne": State.DONE.value}}, CONTINUED]
+        return self._update(query, delivery_update(recipient.queue, recipient.received, recipient.signals, signal))
+
+    def caller(self, task_id: str) -> Caller | None:
+        found = self._read(self._task(task_id), ["state", "queue", "claim_id", "members", "revoked", *WORKFLOW_FIELDS])
+        if not found:
+            return None
+        task = found[0]
+        try:
+            workflow = decode_workflow(task) or Workflow()
+        except ValueError as error:
+            raise InvalidInputError(f"the stored task {task_id} is malformed: {why_invalid(error)}") from None
+        return Caller(
+            task_id=task_id,
+            state=stored_text(task, "state"),
+            queue=stored_text(task, "queue"),
+            claim_id=task.get("claim_id"),
+            members=task.get("members"),
+            revoked=bool(task.get("revoked")),
+            workflow=workflow,
+        )
+
+    def end_call(
+        self,
+        caller: Caller,
+        position: int,
+        step: StoredStep,
+        transaction: Transaction | None = None,
+        *,
+        idle: bool = False,
+    ) -> bool:
+        received = caller.workflow.received
+        query = {**self._task(caller.task_id), "received": received or None}
+        query["replacement"] = caller.workflow.replacement or None
+        if idle:
+            query |= {"state": caller.state, "claim_id": caller.claim_id}
+        return self._update(query, delivery_update(caller.queue, received, position, step), transaction)
+
+    def unread_signals(self, effect_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
+        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants, "received": {"$gt": 0}}
+        unread = {}
+        for task in self._read(query, ["state", "outcome", "done_at", *WORKFLOW_FIELDS]):
+            if task.get("state") != State.DONE or StoredEffect(task).is_continued:
+                continue
+            with suppress(ValueError):
+                workflow = decode_workflow(task) or Workflow()
+                unread[task["_id"]] = [signal.name for signal in workflow.unread_signals()]
+        return {effect_id: names for effect_id, names in unread.items() if names}
+
+    def count_in_key(self, key: str) -> int:
+        own = {"tenant_id": self._tenant, "ordering_key": key}
+        find = partial(self._find, EFFECTS, fields=["_id"], latest=True)
+        # Blocked effects are read first, so one that gets the key between the two reads is not missed.
+        blocked = find({**own, "state": State.BLOCKED.value}, hint="ordered", limit=MAX_SIGNALS)
+        holders = find({**own, "key_held": True}, hint="key_held", limit=1)
+        return len({effect["_id"] for effect in (*blocked, *holders)})
+
+    def _continued(
+        self, replaced: Mapping[str, Any], successor: Mapping[str, Any], transaction: Transaction | None
+    ) -> dict[str, Any]:
+        """Return the document that takes over a replaced task's id.
+
+        It also stores a receipt for each signal that the task has consumed, so that a repeated signal is recognized.
+        """
+        fields, taken = continuing_fields(replaced)
+        names = {
+            signal_receipt_key(replaced["_id"], signal.signal_id): StoredValue(signal.name, "") for signal in taken
+        }
+        receipts = [value_document(key, name, successor["created_at"], DONE_TTL) for key, name in names.items()]
+        self._set_in(transaction, RESULTS, [{**one, "tenant_id": replaced["tenant_id"]} for one in receipts])
+        return {**successor, **fields}
+
+    def _read_inbox(
+        self, query: Mapping[str, Any], signal_id: str, transaction: Transaction | None
+    ) -> Mapping[str, Any] | None:
+        """Return a task's INBOX_FIELDS, the count and size of its signals, and the `signal_names` with this id."""
+        signals = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$signals"}, "object"]}, "$signals", {}]}}
+        size = {"$strLenBytes": {"$convert": {"input": "$$this.v.value", "to": "string", "onError": "", "onNull": ""}}}
+        with_id = {"$filter": {"input": signals, "cond": {"$eq": ["$$this.v.signal_id", {"$literal": signal_id}]}}}
+        fields = {
+            **dict.fromkeys(INBOX_FIELDS, True),
+            "is_damaged": {"$not": {"$in": [{"$type": "$signals"}, ["object", "missing"]]}},
+            "signal_count": {"$size": signals},
+            "signal_bytes": {"$sum": {"$map": {"input": signals, "in": size}}},
+            "signal_names": {"$map": {"input": with_id, "in": "$$this.v.name"}},
+        }
+        effects = self._in(transaction, EFFECTS)
+        with translated():
+            task = effects.find_one(query, fields, hint=BY_ID, session=session_of(transaction))
+            if task is None and transaction is None and self._find(EFFECTS, query, ["_id"], latest=True, hint=BY_ID):
+                # A new primary's majority snapshot may be older than the task.
+                return effects.with_options(read_concern=LINEARIZABLE).find_one(query, fields, hint=BY_ID)
+        return task

@@ -1,0 +1,24 @@
+"""The warning about signals that a task has not read."""
+
+import pytest
+
+from outbox_core.common.ids import task_key
+from outbox_core.engine.workflows.store.unread import log_unread
+
+pytestmark = pytest.mark.promise("T18")
+
+
+def test_each_of_two_tenants_tasks_with_one_id_gets_its_warning(flows, caplog):
+    outbox = flows.app.outbox
+    task = flows.flow(lambda self: self.step.wait_for("go"))
+    tenants = ["acme", "globex"]
+    for tenant in tenants:
+        task.apply_async(task_id="shared", tenant=tenant)
+        outbox.signal("shared", f"for-{tenant}", tenant=tenant)
+        outbox.signal("shared", "go", tenant=tenant)
+        flows.work(tenant)
+    caplog.clear()
+    log_unread(outbox.store.group(tenants).effects, [task_key(tenant, "shared") for tenant in tenants])
+    assert sorted(caplog.messages) == [
+        f"task shared has ended without reading 1 of its signals: 'for-{tenant}'" for tenant in tenants
+    ]
