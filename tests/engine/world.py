@@ -58,7 +58,7 @@ class World:
 
     def claim(self, tenant="acme", store=None):
         """Claim under the limit, and leave the effect running."""
-        return Admission(store or self.store, self.runtime, LIMITED).claim([tenant], 1)
+        return Admission(store or self.store, self.runtime, LIMITED).claim([tenant], 1).claim
 
     def operate(self, action, event_id):
         store, request = self.harness.acme, operator_request("me", "test", self.harness.entropy.token())

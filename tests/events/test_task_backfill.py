@@ -137,7 +137,7 @@ def test_a_limit_across_tenants_serves_live_work_first(kit, add_task):
         kit.outbox.drain_tenant(tenant)
         kit.outbox.run_slice(tenant)
     admission = Admission.of(kit.outbox.store, kit.outbox.runtime, limited_queue("celery", "index"))
-    (claimed,) = admission.claim(["a"], 1).effects
+    (claimed,) = admission.claim(["a"], 1).claim.effects
     assert (claimed.tenant_id, claimed.call.origin.seq) == ("e", 2)
 
 

@@ -69,7 +69,7 @@ def test_calls_that_are_not_parked_are_capped_by_their_keys_with_the_running_one
         fetch.delay(host)
     assert wanted(crawler) == 4
     outbox = crawler.outbox
-    assert len(Admission.of(outbox.store, outbox.runtime, "#keyed:#limit:job").claim(["default"], 2).effects) == 2
+    assert len(Admission.of(outbox.store, outbox.runtime, "#keyed:#limit:job").claim(["default"], 2).claim.effects) == 2
     assert wanted(crawler) == 4
 
 

@@ -92,7 +92,7 @@ def test_a_limit_is_the_reason(flows, outbox, options, says):
     job = define(flows, **options)
     first, second = job.delay(), job.delay()
     outbox.store.workers.record(report())
-    assert Admission.of(outbox.store, outbox.runtime, "#limit:job").claim(["default"], 1).effects
+    assert Admission.of(outbox.store, outbox.runtime, "#limit:job").claim(["default"], 1).claim.effects
     assert reason(outbox, second).startswith(says.format(first=first.id))
 
 
@@ -101,7 +101,7 @@ def test_the_slots_of_the_tenant_are_the_reason(flows, outbox):
     first, second = job.delay(), job.delay()
     outbox.store.workers.record(report())
     runtime = replace(outbox.runtime, limits=replace(outbox.runtime.limits, tenant_slots=1))
-    assert Admission.of(outbox.store, runtime, "").claim(["default"], 1).effects
+    assert Admission.of(outbox.store, runtime, "").claim(["default"], 1).claim.effects
     assert reason(outbox, second).startswith(f"all slots of its tenant are in use by {first.id};")
 
 

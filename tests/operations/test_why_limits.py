@@ -70,7 +70,7 @@ def test_a_full_key_names_its_running_calls(crawler):
     fetch = crawler.define(concurrency=1)
     running = fetch.delay("a")
     outbox = crawler.outbox
-    assert Admission.of(outbox.store, outbox.runtime, "#keyed:#limit:job").claim(["default"], 1).effects
+    assert Admission.of(outbox.store, outbox.runtime, "#keyed:#limit:job").claim(["default"], 1).claim.effects
     (reason,) = reasons(crawler, fetch.delay("a"))
     assert f"its key is 'a', in use by {running.id}; it is the next call with that key; it may start when a" in reason
     assert reasons(crawler, fetch.delay("b"))[0].startswith("a worker should take it shortly")

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.engine.dispatch.messages import Expected
 from outbox_core.engine.dispatch.pacing import Rate
-from outbox_core.engine.limits.claiming.admission import ALL_TENANTS
+from outbox_core.engine.limits.claiming.admission import WHOLE_QUEUE
+from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.model.effect import Claim, DueEffect
 from outbox_core.engine.model.stored_queues import broker_queue, is_parked, is_separate, unparked_queue
 from outbox_core.engine.run import timings
@@ -63,7 +64,7 @@ class AdmittedClaims:
         outcomes keep their permits, which already bounds their number.
         """
         left_out = {work.tenant_id for work in slowed} if is_separate(turn.queue) else set()
-        if not admission.across_tenants:
+        if admission.scope is ClaimScope.GIVEN_TENANTS:
             tenant_ids = [tenant_id for tenant_id in tenant_ids if tenant_id not in left_out]
         is_needless = turn.has_only_freed_permits and not admission.depends_on_ends
         if not tenant_ids or is_needless:
@@ -73,10 +74,10 @@ class AdmittedClaims:
         if takes_only_announced:
             wanted = min(wanted, len(turn.announced))
         known = self._limited_tenants[unparked_queue(turn.queue)]
-        if admission.across_tenants and not is_parked(turn.queue):
+        if admission.scope is ClaimScope.ALL_TENANTS and not is_parked(turn.queue):
             known.update(tenant_ids)
         started_at = self._runtime.clock.monotonic()
-        claim = admission.claim(
+        admitted = admission.claim(
             tenant_ids,
             wanted,
             suspects=not self._held.has_suspect(),
@@ -84,22 +85,19 @@ class AdmittedClaims:
             if_refused=turn.has_only_freed_permits,
             known=known,
         )
-        claimed = len(claim.effects) if claim else 0
+        self._limited_tenants[unparked_queue(turn.queue)] = set(admitted.known or ())
+        claimed = len(admitted.claim.effects) if admitted.claim else 0
         used_s = self._runtime.clock.monotonic() - started_at
         has_own_share = takes_only_announced and claimed >= len(turn.announced)
-        again = [] if has_own_share and not admission.last.has_hidden_calls else admission.last.again
-        self._planner.note_admitted(admission.queue, again, claim, used_s)
-        self._set_timers(admission, again, competitors=0 if claimed else others)
-        for limit in admission.last.limits:
+        again = [] if has_own_share and not admitted.has_hidden_calls else admitted.again
+        self._planner.note_admitted(admission.queue, again, admitted.claim, used_s)
+        for wait in admitted.waits:
+            if wait.queue != admission.queue or wait.tenant_id not in again:
+                self._try_later(wait, admission.scope, competitors=0 if claimed else others)
+        for limit in admitted.limits:
             if limit.next_turn is not None:
                 self._pass_turn(limit, limit.next_turn, may_return=not (claimed or admission.has_one_limit))
-        return claim
-
-    def _set_timers(self, admission: Admission, again: Collection[str], *, competitors: int) -> None:
-        """Set a timer for each limit that must wait, unless its tenant is due `again`."""
-        for wait in admission.last.waits:
-            if wait.queue != admission.queue or wait.tenant_id not in again:
-                self._try_later(wait, competitors, across_tenants=admission.across_tenants)
+        return admitted.claim
 
     def _paused(self, admission: Admission, left_out: Collection[str]) -> Collection[str] | None:
         """Return the tenants that a limit across tenants must skip, or None to let the admission read the pauses."""
@@ -109,14 +107,15 @@ class AdmittedClaims:
             return None
         return [*left_out, *admission.read_paused_tenants()]
 
-    def _try_later(self, wait: Wait, competitors: int, *, across_tenants: bool) -> None:
+    def _try_later(self, wait: Wait, scope: ClaimScope, *, competitors: int) -> None:
         """Set a timer for the next start that a limit allows. It is later if other workers compete for that start."""
         gaps = min(competitors, 1) if wait.is_reserved else competitors
         delay_s = wait.seconds + gaps * timings.REFUSED_GAP_S
         effect = DueEffect(wait.tenant_id, wait.queue, delay_s)
+        timer_of = wait.tenant_id if scope is ClaimScope.GIVEN_TENANTS else WHOLE_QUEUE
         if not wait.may_be_earlier:
             self._planner.receive(Expected(effect, cause="permit"))
-        elif self._is_first_timer(wait.queue, ALL_TENANTS if across_tenants else wait.tenant_id, delay_s):
+        elif self._is_first_timer(wait.queue, timer_of, delay_s):
             self._planner.receive(Expected(effect))
 
     def _is_first_timer(self, queue: str, tenant_id: str, delay_s: float) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
+from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.limits.survey import Source
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ class BackfillTurns:
         if not self._planner.count_backfill_check(queue):
             return turn
         admission = decision.admission
-        if admission and admission.across_tenants:
+        if admission and admission.scope is not ClaimScope.GIVEN_TENANTS:
             return turn
         tenant_ids = [*turn.tenant_ids, *self._planner.waiting_tenants(queue)]
         if len(tenant_ids) == 1:

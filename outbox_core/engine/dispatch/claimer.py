@@ -21,6 +21,7 @@ from outbox_core.engine.dispatch.backfills import BackfillTurns
 from outbox_core.engine.dispatch.planner import NextClaim, Planner
 from outbox_core.engine.dispatch.slowed import SlowedSearches
 from outbox_core.engine.dispatch.unrunnable import UnrunnableTasks
+from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.model.effect import Claim, DueEffect, Reservation
 from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.model.stored_queues import unparked_queue
@@ -197,7 +198,7 @@ class Claimer:
             wanted = gate.room(turn.queue, wanted)
         if wanted <= 0:
             return
-        if admission is not None and admission.across_tenants:
+        if admission is not None and admission.scope is not ClaimScope.GIVEN_TENANTS:
             pauses: Mapping[str, frozenset[Scope]] = {}
         else:
             pauses = self._poller.pauses(turn.tenant_ids)

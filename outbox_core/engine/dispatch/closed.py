@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.dispatch.pacing import SearchGap
-from outbox_core.engine.limits.claiming.admission import ALL_TENANTS, is_closed
+from outbox_core.engine.limits.claiming.admission import WHOLE_QUEUE, is_closed
 from outbox_core.engine.limits.quotas import limit_of
 from outbox_core.engine.model.stored_queues import broker_queue, task_of
 from outbox_core.engine.run import timings
@@ -44,7 +44,7 @@ class ClosedQueues:
         self.queues = {queue for queue in self.queues if broker_queue(queue) in consumed}
         searched = []
         if not self._searches.wait_s():
-            searched = [queue for queue in sorted(self.queues) if not is_closed(self._runtime, queue, ALL_TENANTS)]
+            searched = [queue for queue in sorted(self.queues) if not is_closed(self._runtime, queue, WHOLE_QUEUE)]
         batches = list(filter(self._is_batched, sorted(self.queues)))
         return LimitReads(closed=tuple(self.queues), searched=searched, batches=batches, controls=True)
 

@@ -22,6 +22,7 @@ from outbox_core.engine.dispatch.messages import Expected, Found, Notice, Others
 from outbox_core.engine.dispatch.overflow import Overflow
 from outbox_core.engine.dispatch.pacing import Rate
 from outbox_core.engine.limits.claiming.admission import Admission, is_closed
+from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.model.stored_queues import broker_queue, stored_forms, task_of
@@ -180,7 +181,8 @@ class Planner:
             group_size = admission.group_size
         if count <= 0:
             return NoClaim(min(timings.BUSY_CHECK_S, self._overflow.wait_s()))
-        if admission is not None and admission.across_tenants:  # It chooses the tenant, so it must know all of them.
+        if admission is not None and admission.scope is not ClaimScope.GIVEN_TENANTS:
+            # It chooses the tenant, so it must know all of them.
             return NextClaim(self._due.take_tenants(first, self._due.tenants(first)), count, admission)
         return NextClaim(self._due.take(first, group_size), count, admission)
 

@@ -12,6 +12,23 @@ if TYPE_CHECKING:
 
 _MAX_FREED = 64
 _BUSY_S = 2.0
+_BULK_GAP_WHEN_BUSY = 9
+"""The gap after parking in bulk while calls are starting, as a multiple of its duration."""
+
+
+@dataclass(slots=True)
+class BulkPacing:
+    """Keeps parking in bulk to half of a process's time, and to a tenth while the queue's calls are starting."""
+
+    _next_at: float = -math.inf
+
+    def wait_s(self, now: float) -> float:
+        """Return the seconds until calls may be parked in bulk again, or 0."""
+        return max(0.0, self._next_at - now)
+
+    def note(self, began_at: float, ended_at: float, *, is_busy: bool) -> None:
+        """Note that calls were parked in bulk between these times."""
+        self._next_at = ended_at + (_BULK_GAP_WHEN_BUSY if is_busy else 1) * (ended_at - began_at)
 
 
 @dataclass(slots=True)
@@ -38,7 +55,7 @@ class Backlog:
     """Whether the last claim has found lines that were written under other limits."""
     started_at: float = -math.inf
     """When a claim last got an effect."""
-    bulk_at: float = -math.inf
+    bulk: BulkPacing = field(default_factory=BulkPacing)
     """When calls may be parked in bulk again."""
     failing_since: dict[str, float] = field(default_factory=dict)
     """Since when each write for its waiting calls has failed, by its purpose."""

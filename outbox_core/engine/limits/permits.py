@@ -62,8 +62,7 @@ class Permits:
             requests[limit.key] = request
         limiters = self._store.grant(requests)
         for limit, calls in offered.items():
-            limit.was_asked = True
-            limit.note(limiters[limit.key])
+            limit.note_answer(limiters[limit.key])
             permitted = {permit.effect_id for permit in limit.limiter.permits if permit.claim_id == self._claim_id}
             self._granted[limit] = [call for call in calls if call.effect_id in permitted]
 

@@ -74,13 +74,18 @@ class QueueLimit:
     def note(self, limiter: Limiter) -> None:
         """Update what this queue knows from the latest state of the limiter.
 
-        `wait_s` becomes the time until the hold and the rate allow a start, and is also set for a filling batch.
-        That start `is_reserved` if no other queue may use it. Otherwise `next_turn` may name the queue that gets it.
+        `wait_s` becomes the time until the hold and the rate allow a start. That start `is_reserved` if no other queue
+        may use it. Otherwise `next_turn` may name the queue that gets it.
         """
         self.limiter = limiter = limiter.seen_from(self.queue)
         self.wait_s = limiter.wait_s
         self.is_reserved = not limiter.ahead and limiter.queue != self.queue
         self.next_turn = self._turn_of(limiter.ahead[0], limiter) if limiter.ahead else None
+
+    def note_answer(self, limiter: Limiter) -> None:
+        """Note the state of the limiter after this claim's request for permits."""
+        self.was_asked = True
+        self.note(limiter)
 
     @property
     def may_have_refused(self) -> bool:

@@ -105,13 +105,13 @@ def _claim(
             queue=queue,
             default_queue=runtime.default_queue,
         )
-    claim = admission.claim([store.tenant_id], 1)  # Permits are taken only for effects that start at once.
-    while claim is None and admission.last.has_hidden_calls and not runtime.stopping():
-        claim = admission.claim([store.tenant_id], 1)
-    if claim is None:
-        for wait in admission.last.waits:
+    admitted = admission.claim([store.tenant_id], 1)  # Permits are taken only for effects that start at once.
+    while admitted.claim is None and admitted.has_hidden_calls and not runtime.stopping():
+        admitted = admission.claim([store.tenant_id], 1)
+    if admitted.claim is None:
+        for wait in admitted.waits:
             hint_queue(runtime.hints, store.tenant_id, wait.queue if is_parked(wait.queue) else queue, wait.seconds)
-    return claim
+    return admitted.claim
 
 
 def _run_claim(

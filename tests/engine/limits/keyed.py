@@ -52,11 +52,10 @@ class Keyed:
     def claim(self, name, wanted=1, tenant="acme", queue=None, store=None):
         """Claim until a claim gets calls or uncovers none, and return it."""
         admission = Admission(store or self.store, self.runtime, queue or self.queue(name))
-        claim = admission.claim([tenant], wanted)
-        while claim is None and admission.last.has_hidden_calls:
-            claim = admission.claim([tenant], wanted)
-        self.last = admission.last
-        return claim
+        self.last = admission.claim([tenant], wanted)
+        while self.last.claim is None and self.last.has_hidden_calls:
+            self.last = admission.claim([tenant], wanted)
+        return self.last.claim
 
     def run(self, name, wanted=1, **options):
         """Claim and finish calls, and return their ids."""

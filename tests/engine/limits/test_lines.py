@@ -70,8 +70,8 @@ def test_a_search_ends_when_no_key_refuses_any_more(hourly):
     hourly.put("fetch", 40, hosts="busy")
     hourly.runtime.backlogs[hourly.queue("fetch")].searched_to = "8"
     admission = Admission(hourly.store, hourly.runtime, hourly.queue("fetch"))
-    assert admission.claim(["acme"], 1, paused=["acme"]) is None
-    assert not admission.last.again
+    admitted = admission.claim(["acme"], 1, paused=["acme"])
+    assert (admitted.claim, admitted.again) == (None, [])
 
 
 def test_a_line_that_is_not_due_is_not_read(hourly):
@@ -115,7 +115,7 @@ def test_a_debounced_call_is_not_claimed_or_parked_under_the_key_that_it_no_long
     change(unique_key="debounced")
     newer = partial(change, **charge_fields((Charge("#limit:hosts", Key.of("newer")),)))
     store = FaultyStore(hourly.store, Fault(write, When.BEFORE, None, then=newer))
-    claim = Admission(store, hourly.runtime, hourly.queue("fetch")).claim(["acme"], 1)
+    claim = Admission(store, hourly.runtime, hourly.queue("fetch")).claim(["acme"], 1).claim
     assert not (claim and claim.effects)
     assert hourly.run("fetch") == [task_id]
 

@@ -36,8 +36,8 @@ class Sharing:
         self.harness.store.tenant(tenant).effects.enqueue(calls)
 
     def claim(self, name, wanted=1, tenant="acme", store=None):
-        self.admission = Admission(store or self.harness.store, self.runtime, f"#limit:{name}")
-        return self.admission.claim([tenant], wanted)
+        self.last = Admission(store or self.harness.store, self.runtime, f"#limit:{name}").claim([tenant], wanted)
+        return self.last.claim
 
     def finish(self, claim):
         now = self.harness.now()
@@ -70,7 +70,7 @@ def test_a_freed_permit_goes_to_the_queue_that_was_served_longest_ago(narrow):
     narrow.finish(running)
     narrow.finish(narrow.claim("b"))
     assert narrow.claim("b") is None
-    assert narrow.admission.last.limits[0].next_turn.queue == "#limit:c"
+    assert narrow.last.limits[0].next_turn.queue == "#limit:c"
     assert narrow.claim("c").effects
 
 
@@ -90,7 +90,7 @@ def test_a_queue_whose_calls_are_gone_gives_up_its_turn(narrow):
         narrow.harness.change("trigger_effects", row["_id"], state="done")
     narrow.finish(running)
     assert (narrow.claim("a"), narrow.claim("b")) == (None, None)
-    assert narrow.admission.last.limits[0].next_turn.queue == "#limit:a"
+    assert narrow.last.limits[0].next_turn.queue == "#limit:a"
     assert narrow.claim("a").effects
 
 
@@ -152,7 +152,7 @@ def test_a_hold_refuses_a_worker_that_read_the_limiter_before_it(narrow):
         narrow.harness.store, Fault("limiters.grant", When.BEFORE, None, then=lambda: narrow.hold(hours=1))
     )
     assert narrow.claim("a", store=late) is None
-    assert 3_500 < narrow.admission.last.limits[0].wait_s < 3_601
+    assert 3_500 < narrow.last.limits[0].wait_s < 3_601
 
 
 def test_a_shorter_hold_does_not_end_a_longer_one(narrow):

@@ -127,7 +127,7 @@ def _store_limited(scene):
 def _free_permit(scene, actor):
     """Claim a call with a permit, and free that as a worker does when it leaves the call to others."""
     admission = Admission(actor.faulty, actor.runtime, limited_queue("celery", "alone"))
-    if claim := admission.claim([scene.tenant], 1):
+    if claim := admission.claim([scene.tenant], 1).claim:
         effect_ids = [effect.effect_id for effect in claim.effects]
         unused = Unused(_alone.name, claim.claim_id, effect_ids, 0, scene.harness.now())
         actor.faulty.limiters.give_back([unused])

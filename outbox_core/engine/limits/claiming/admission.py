@@ -1,15 +1,25 @@
-"""Claim from a stored queue within its concurrency and rate limits.
+"""Claim from a stored queue within its concurrency and rate limits. Such a claim is called an admission.
 
-Such a claim is called an admission, and has these steps:
+Suppose that the task `ask` has two limits: "model" allows ten runs at once, and "users" one start an hour for each
+user. That makes one limiter, or document, for "model", and one for each user. Ann has had her start, so her key is
+full. A call of Ann's is due, and then one of Bob's. The claim sends these commands:
 
-1. Read the limiters that all effects need, some due effects and the due lines. If those limiters refuse, stop.
-2. Read the first calls of the tenants whose turn it is, and their other limiters; see `candidates.py`.
-3. Choose the calls that all their limiters allow; see `choice.py`.
-4. Take their permits, claim them, and give back what was not used; see `permits.py`.
-5. Reserve turns for the calls that must wait, and park those whose key is full; see `tickets.py` and `parking.py`.
+1. Read the limiter of "model", which every call needs, together with some due calls. See `Admission._read`.
+2. Read the limiters of those calls' keys, Ann's and Bob's. Without a command, choose the calls that all their limiters
+   allow. That is only Bob's.
+3. Take a permit from "model" for Bob's call.
+4. Take one from Bob's limiter. If another worker had filled it meanwhile, the first permit would be given back.
+5. Claim Bob's call.
+6. Write a line for Ann's key, which says when it will have room again.
+7. Park Ann's call in that line, where it hides no other user's call. It holds no permit of "model" while it waits.
+8. Read Ann's limiter again, because an operator could have raised her limit before the line existed.
 
-A worker that dies during step 4 leaves permits without claims, and these expire after RESERVED_FOR. If step 5 is lost,
-the next claim repeats it.
+The result has Bob's claim, and says when to claim again. If "model" were full too, steps 3 to 5 would be left out.
+Bob's call would stay in the queue, because only a full key parks a call, and the end of a run would lead to the next
+claim. `attempt.py` has steps 2 to 8, and `parking.py` decides which calls are parked.
+
+A worker that dies after step 3 or 4 leaves permits without a claim, and these expire after RESERVED_FOR. If steps 6
+to 8 are lost, the next claim repeats them.
 """
 
 from __future__ import annotations
@@ -17,22 +27,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits.claiming import candidates
-from outbox_core.engine.limits.claiming.attempt import ClaimAttempt
+from outbox_core.engine.limits.claiming.attempt import Admitted, ClaimAttempt
 from outbox_core.engine.limits.claiming.reading import Reading
-from outbox_core.engine.limits.claiming.rules import Rules
+from outbox_core.engine.limits.claiming.rules import ClaimScope, Rules
 from outbox_core.engine.limits.survey import Source, SurveyRequest
 from outbox_core.engine.limits.turns import LimiterRef
-from outbox_core.engine.model.stored_queues import is_parked, limiter_key, parked_queue
+from outbox_core.engine.model.stored_queues import is_parked, limiter_key
 from outbox_core.engine.pauses.scopes import PauseKind
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.handles import EngineStore
 
-ALL_TENANTS = ""
+WHOLE_QUEUE = ""
 """Given to `is_closed` instead of a tenant's id, it asks whether the queue is closed to every tenant."""
 
 _MAX_STARTS = 32
@@ -49,7 +58,7 @@ _SPARES_PER_LINE = 2
 def is_closed(runtime: EngineRuntime, queue: str, tenant_id: str) -> bool:
     """Return whether this process knows, without a read, that a tenant's effects in a stored queue cannot start soon.
 
-    The cause is a whole limit's hold or rate, a batch that waits, or a missing task. `tenant_id` may be ALL_TENANTS.
+    The cause is a whole limit's hold or rate, a batch that waits, or a missing task. `tenant_id` may be WHOLE_QUEUE.
     """
     queue = runtime.named_queue(queue)
     quotas = runtime.quotas(limiter_key(queue))
@@ -73,13 +82,10 @@ class Admission:
         self._rules = rules = Rules(runtime, queue)
         self._source = Source(rules.queue, runtime.default_queue)
         self._batch = rules.flow.batch
-        self._is_for_lines = is_parked(queue)
-        self.across_tenants = rules.chooses_tenants(queue)
-        """Whether `claim` chooses the tenants itself."""
-        self.queue = parked_queue(rules.queue) if self._is_for_lines and not rules.spans_tenants else rules.queue
-        """The stored queue in which the next claim is planned. A claim across tenants reads the due lines anyway."""
-        self.last: ClaimAttempt
-        """The last claim, which says what should follow it. `claim` sets it."""
+        self._has_due_line = is_parked(queue)
+        """Whether the claim was planned because a line is due, whatever its scope."""
+        self.scope = rules.scope
+        self.queue = rules.planned_queue
 
     @classmethod
     def of(cls, store: EngineStore, runtime: EngineRuntime, queue: str) -> Admission | None:
@@ -106,7 +112,7 @@ class Admission:
         reading = self._read([tenant_id], 1, ())
         now = reading.now
         waits = [limit.wait_s for limit in reading.common]
-        if self._is_for_lines:
+        if self._has_due_line:
             waits.append((self.store.lines.wake_times().get(self._rules.queue, now) - now).total_seconds())
         elif self._batch and (due := self.store.surveys.waiting(self._source, [tenant_id], self._batch.size, now)):
             waits.append(self._batch.choose(due, now).wait_s)
@@ -123,26 +129,27 @@ class Admission:
         suspects: bool = True,
         paused: Collection[str] | None = None,
         if_refused: bool = False,
-        known: set[str] | None = None,
-    ) -> Claim | None:
-        """Claim up to `wanted` effects or batches, or return None. A full limit usually costs no write.
+        known: Collection[str] | None = None,
+    ) -> Admitted:
+        """Claim up to `wanted` effects or batches. A full limit usually costs no write.
 
         - Without `suspects`, it skips the effects that may be killing their workers.
         - With `if_refused`, it claims only if the concurrency may have refused an earlier claim.
         - If it chooses the tenants, `paused` gives the paused ones, and `known` those that are known to have due
-          effects. Each saves a read, and `known` is updated in place.
+          effects. Each saves a read.
         """
         rules = self._rules
         if_refused = if_refused and len(rules.quotas) == 1 and rules.is_plain
         wanted = min(wanted, _MAX_STARTS)
         reading = self._read(tenant_ids, wanted, sorted(known or ()))
-        served_ids = list(tenant_ids[:1] if self.across_tenants else tenant_ids)
+        served_ids = list(tenant_ids if self.scope is ClaimScope.GIVEN_TENANTS else tenant_ids[:1])
         if if_refused:
             served_ids = [one for one in served_ids if any(limit.may_have_refused for limit in reading.common_to(one))]
-        self.last = ClaimAttempt(self.store, self._runtime, self.queue, reading, served_ids)
+        attempt = ClaimAttempt(self.store, self._runtime, reading, served_ids)
         if paused is None:
-            paused = self.read_paused_tenants() if self.last.meets_other_tenants else ()
-        return self.last.claim(wanted, paused, known, suspects=suspects)
+            paused = self.read_paused_tenants() if attempt.meets_other_tenants else ()
+        finder = candidates.Finder(self._runtime, reading, paused, known, suspects=suspects)
+        return attempt.claim(finder, wanted, paused)
 
     @property
     def has_one_limit(self) -> bool:
@@ -157,30 +164,33 @@ class Admission:
         return has_concurrency or self._runtime.backlogs[rules.queue].has_concurrency or rules.flow.has_charges
 
     def _read(self, tenant_ids: Sequence[str], wanted: int, known: Sequence[str]) -> Reading:
+        """Make the first read. It includes what the last claim's notes suggest that this one will need."""
         rules = self._rules
         backlog = self._runtime.backlogs[rules.queue]
-        backlogged = known if self.across_tenants else tenant_ids
-        if not backlog.had_backlog or self._batch or is_parked(self.queue) or len(backlogged) > _MAX_READ_AHEAD:
-            backlogged = ()
-        if self.across_tenants:
-            common = [LimiterRef(quota, tenant_ids[0]) for quota in rules.quotas if not quota.is_divided]
-        else:
+        freed = backlog.take_freed()
+        if self.scope is ClaimScope.GIVEN_TENANTS:
+            sampled_ids, backlogged = tenant_ids, tenant_ids
             common = [LimiterRef(quota, one) for one in tenant_ids for quota in rules.quotas if not quota.per_key]
-        freed = [one for one in backlog.take_freed() if self.across_tenants or one.tenant_id in tenant_ids]
+            freed = [one for one in freed if one.tenant_id in tenant_ids]
+        else:
+            sampled_ids, backlogged = None, known if self.scope is ClaimScope.ALL_TENANTS else ()
+            common = [LimiterRef(quota, tenant_ids[0]) for quota in rules.quotas if not quota.is_divided]
+        if not backlog.had_backlog or self._batch or len(backlogged) > _MAX_READ_AHEAD:
+            backlogged = ()
         refs = {ref.key: ref for ref in (*freed, *common)}
         line_keys = [key for key, ref in refs.items() if rules.may_park and ref.quota.is_divided]
-        reads_due_lines = self._is_for_lines or (self.across_tenants and rules.may_park)
+        reads_due_lines = self._has_due_line or (self.scope is ClaimScope.ALL_TENANTS and rules.may_park)
         digest = rules.digest if reads_due_lines else ""
         concurrencies = [quota.concurrency for quota in rules.own if quota.concurrency]
         per_tenant = candidates.calls_per_tenant(wanted, len(backlogged) or 1)
         request = SurveyRequest(
             keys=list(refs),
-            tenant_ids=None if self.across_tenants else tenant_ids,
+            tenant_ids=sampled_ids,
             backlogged=backlogged,
             per_tenant=min(per_tenant, _FIRST_BESIDE_LINES) if backlog.had_lines and rules.has_keys else per_tenant,
             line_keys=line_keys,
             with_due_lines=reads_due_lines,
-            rules=digest if self._is_for_lines or (reads_due_lines and backlog.has_outdated_lines) else "",
+            rules=digest if self._has_due_line or (reads_due_lines and backlog.has_outdated_lines) else "",
             per_line=min(wanted, _MAX_PER_LINE, *concurrencies) + _SPARES_PER_LINE,
         )
         reading = Reading(self.store.surveys, self._source, rules, request, refs.values(), common)

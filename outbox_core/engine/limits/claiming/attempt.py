@@ -1,28 +1,29 @@
-"""Make one claim from a stored queue with limits, after its first read. `admission.py` lists the steps."""
+"""Make one claim from a stored queue with limits, after its first read. `admission.py` has an example."""
 
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits.choice import choose
-from outbox_core.engine.limits.claiming.candidates import Finder
 from outbox_core.engine.limits.claiming.outlook import Wait, note_waits, waits_of
 from outbox_core.engine.limits.claiming.parking import LONG_WAIT_S, Parking
+from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.limits.permits import Permits
 from outbox_core.engine.limits.tickets import new_tickets, reserved_turns
 from outbox_core.engine.model.effect import Reservation
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.stored_queues import is_parked, left_queue, task_of
+from outbox_core.engine.model.stored_queues import left_queue, task_of
 from outbox_core.errors import TransientError
 from outbox_core.telemetry.meters import LASTING_FAILURE_S, Alarm
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from outbox_core.engine.limits.choice import Candidate
+    from outbox_core.engine.limits.claiming.candidates import Finder
     from outbox_core.engine.limits.claiming.reading import Reading
     from outbox_core.engine.limits.turns import QueueLimit
     from outbox_core.engine.model.effect import Claim
@@ -36,29 +37,39 @@ _SEARCH_GAP = 4
 """The gap after a fruitless search is this multiple of its claim's duration."""
 
 _LONGEST_SEARCH_GAP_S = 0.5
-_BULK_GAP_WHEN_BUSY = 9
-"""While calls start, the gap after parking in bulk is this multiple of its duration. Otherwise the two are equal."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Admitted:
+    """What one claim under limits has got, and what should follow it."""
+
+    claim: Claim | None
+    again: Sequence[str]
+    """The tenants for which another claim may succeed at once."""
+    has_hidden_calls: bool
+    """Whether another claim should follow even if this one got nothing, because it would consider other calls."""
+    waits: Sequence[Wait]
+    """When to claim again."""
+    limits: Sequence[QueueLimit]
+    """The limiters that it has used. They say which queue's turn is next."""
+    known: Collection[str] | None
+    """The tenants that are known to have due effects, if the caller has given any."""
 
 
 class ClaimAttempt:
-    """One claim for some tenants in `queue`. If it chooses the tenants itself, one tenant stands for all of them.
+    """One claim for some tenants. Unless its scope is GIVEN_TENANTS, one tenant stands for all of them."""
 
-    Its public attributes say what should follow it.
-    """
-
-    def __init__(
-        self, store: EngineStore, runtime: EngineRuntime, queue: str, reading: Reading, tenant_ids: Sequence[str]
-    ) -> None:
+    def __init__(self, store: EngineStore, runtime: EngineRuntime, reading: Reading, tenant_ids: Sequence[str]) -> None:
         self._store = store
         self._runtime = runtime
-        self._queue = queue
         self._reading = reading
         self._rules = reading.rules
         self._backlog = runtime.backlogs[self._rules.queue]
-        self._chooses_tenants = self._rules.chooses_tenants(queue)
         self._tenant_ids = tenant_ids
         self._open_ids = [one for one in tenant_ids if self._is_open(one)]
+        """The tenants whose common limiters may allow a start."""
         self._closed_ids = [one for one in tenant_ids if one not in self._open_ids and self._needs_calls(one)]
+        """The other tenants whose calls must be read all the same."""
         self._calls: list[Candidate] = []
         """The calls that it may start, in order."""
         self._started: list[Candidate] = []
@@ -67,23 +78,45 @@ class ClaimAttempt:
         self._needs_search = False
         self._found: list[Candidate] | None = None
         """The calls of other keys, if it has searched for them."""
-        self.again: list[str] = []
-        """The tenants for which another claim may succeed at once."""
-        self.has_hidden_calls = False
-        """Whether another claim should follow even if this one got nothing, because it would consider other calls."""
-        self.waits: list[Wait] = []
-        """When to claim again."""
-
-    @property
-    def limits(self) -> list[QueueLimit]:
-        """The limiters that it has used. They say which queue's turn is next."""
-        skipped = {limit for limit in self._reading.common if limit.tenant_id not in self._tenant_ids}
-        return [limit for limit in self._reading.limits.values() if limit not in skipped]
+        self._has_hidden_calls = False
+        self._waits: list[Wait] = []
 
     @property
     def meets_other_tenants(self) -> bool:
         """Whether it may consider the calls of tenants that it was not given, and so must know the paused ones."""
-        return bool(self._open_ids or self._closed_ids) and (self._chooses_tenants or self._rules.has_keys)
+        reads_others = self._rules.scope is not ClaimScope.GIVEN_TENANTS or self._rules.has_keys
+        return bool(self._open_ids or self._closed_ids) and reads_others
+
+    def claim(self, finder: Finder, wanted: int, paused: Collection[str]) -> Admitted:
+        """Claim up to `wanted` calls, and leave the others waiting."""
+        began_at = self._runtime.clock.monotonic()
+        if self._open_ids or self._closed_ids:
+            self._calls = self._find(finder, wanted)
+        claim = self._claim_chosen(wanted)
+        self._leave_waiting(paused, finder.filling_s)
+        self._pace_search(began_at)
+        self._backlog.has_concurrency |= any(limit.quota.concurrency for limit in self._limits)
+        unread_ids = self._open_ids[wanted:]
+        again = [one for one in self._open_ids if one in unread_ids or self._may_succeed(one, claim)]
+        return Admitted(
+            claim=claim and replace(claim, more=bool(again)),
+            again=again,
+            has_hidden_calls=self._has_hidden_calls,
+            waits=self._waits,
+            limits=self._limits,
+            known=finder.known,
+        )
+
+    @property
+    def _limits(self) -> list[QueueLimit]:
+        skipped = {limit for limit in self._reading.common if limit.tenant_id not in self._tenant_ids}
+        return [limit for limit in self._reading.limits.values() if limit not in skipped]
+
+    def _stands_for(self, tenant_id: str, owner_id: str) -> bool:
+        """Return whether one of the claim's tenants stands for the tenant that owns a call."""
+        return self._rules.scope is not ClaimScope.GIVEN_TENANTS or tenant_id == owner_id
+
+    # Finding the calls
 
     def _is_open(self, tenant_id: str) -> bool:
         """Return whether a tenant's common limiters may allow a start. With tickets, that depends on the call."""
@@ -100,32 +133,19 @@ class ClaimAttempt:
         reserves = any(limit.reserve_until() for limit in closed)
         return parks or reserves or len(self._rules.own) > 1
 
-    def claim(self, wanted: int, paused: Collection[str], known: set[str] | None, *, suspects: bool) -> Claim | None:
-        """Claim up to `wanted` calls, and leave the others waiting. See `Admission.claim` for the arguments."""
-        began_at = self._runtime.clock.monotonic()
-        finder = Finder(self._runtime, self._reading, paused, suspects=suspects)
-        if self._open_ids or self._closed_ids:
-            self._calls = self._find(finder, wanted, known)
-        claim = self._claim_chosen(wanted)
-        self._leave_waiting(paused)
-        self._pace_search(began_at)
-        self._backlog.has_concurrency |= any(limit.quota.concurrency for limit in self.limits)
-        unread_ids = self._open_ids[wanted:]
-        self.again = [one for one in self._open_ids if one in unread_ids or self._may_succeed(one, claim)]
-        return claim and replace(claim, more=bool(self.again))
-
-    def _find(self, finder: Finder, wanted: int, known: set[str] | None) -> list[Candidate]:
+    def _find(self, finder: Finder, wanted: int) -> list[Candidate]:
+        """Return the first calls within the scope and, if full keys refuse too many of them, calls of other keys."""
         open_ids = self._open_ids[:wanted]
         common = self._reading.common
-        if is_parked(self._queue):
+        if self._rules.scope is ClaimScope.DUE_LINES:
             return finder.of_lines()
-        if not self._chooses_tenants:
+        if self._rules.scope is ClaimScope.GIVEN_TENANTS:
             found = finder.of_tenants([*open_ids, *self._closed_ids], wanted)
             calls = [call for call in found if call.tenant_id in open_ids]
         elif open_ids or len(self._rules.own) == 1:
             last_tenant = common[0].limiter.last_tenant if common else self._backlog.last_tenant
             count = min((limit.most_starts(wanted) for limit in common), default=wanted)
-            calls = finder.of_next_tenants(last_tenant, max(1, count), known)
+            calls = finder.of_next_tenants(last_tenant, max(1, count))
         else:
             calls = finder.of_sample()
         if not open_ids:
@@ -146,11 +166,14 @@ class ClaimAttempt:
         if not self._needs_search or backlog.searched_to is None:
             return
         if backlog.search_at > now:
-            self.waits += [Wait(self._queue, tenant_id, backlog.search_at - now) for tenant_id in self._open_ids]
+            self._claim_again_in(backlog.search_at - now, self._open_ids)
         else:
-            self.has_hidden_calls |= self._found is not None
+            self._has_hidden_calls |= self._found is not None
+
+    # Claiming them
 
     def _claim_chosen(self, wanted: int) -> Claim | None:
+        """Choose the calls that all their limiters allow, take their permits, claim them, and give back the rest."""
         choice = choose(self._calls, wanted)
         if not choice.chosen:
             return None
@@ -188,11 +211,13 @@ class ClaimAttempt:
         with_rate = frozenset(call.tenant_id for call in calls if any(limit.quota.rate for limit in call.limits))
         return replace(claim, tenants_with_rate=with_rate)
 
+    # Whether to claim again at once
+
     def _may_succeed(self, tenant_id: str, claim: Claim | None) -> bool:
         """Return whether another claim for a tenant that was open may succeed at once."""
-        if self._lost_race or self.has_hidden_calls:
+        if self._lost_race or self._has_hidden_calls:
             return True
-        own = (call for call in self._calls if self._chooses_tenants or call.tenant_id == tenant_id)
+        own = (call for call in self._calls if self._stands_for(tenant_id, call.tenant_id))
         has_calls = any(call in self._started or call.can_start for call in own)
         common = self._reading.common_to(tenant_id)
         is_open = all(limit.is_open for limit in common)
@@ -216,12 +241,12 @@ class ClaimAttempt:
         if not reading.first.is_complete or reading.lines:
             return True
         started_ids = {row["_id"] for call in self._started for row in call.rows}
-        own = (row for row in reading.first.due if self._chooses_tenants or row["tenant_id"] == tenant_id)
+        own = (row for row in reading.first.due if self._stands_for(tenant_id, row["tenant_id"]))
         return any(row["_id"] not in started_ids for row in own)
 
     # The calls that have not started
 
-    def _leave_waiting(self, paused: Collection[str]) -> None:
+    def _leave_waiting(self, paused: Collection[str], filling_s: Mapping[str, float]) -> None:
         """Store what the other calls wait for, and compute when to claim again."""
         reading = self._reading
         waiting = [call for call in reading.calls.values() if call not in self._started]
@@ -232,7 +257,10 @@ class ClaimAttempt:
         self._try(self._exempt_lacking, "get their keys and costs")
         note_waits(self._runtime, reading)
         waiting_ids = list(filter(self._may_have_more, self._tenant_ids))
-        self.waits += waits_of(reading, self._queue, waiting_ids, staying, parking.wake_times)
+        self._waits += waits_of(reading, waiting_ids, staying, parking.wake_times, filling_s)
+
+    def _claim_again_in(self, seconds: float, tenant_ids: Sequence[str]) -> None:
+        self._waits += [Wait(self._rules.planned_queue, tenant_id, seconds) for tenant_id in tenant_ids]
 
     def _try(self, write: Callable[[], None], purpose: str) -> None:
         """Make a write that the next claim repeats if it fails. The claimed effects must still reach their worker."""
@@ -250,12 +278,13 @@ class ClaimAttempt:
             failing_since.pop(purpose, None)
 
     def _reserve(self, waiting: Sequence[Candidate]) -> None:
+        """Reserve turns and tickets, so that other queues and newer calls cannot overtake the waiting ones for ever."""
         usable = (call for call in self._calls if call in self._started or call.can_start)
         needed = {limit for call in usable for limit in call.limits}
         reading = self._reading
         common = [limit for limit in reading.common if limit.tenant_id in self._open_ids or not limit.quota.per_tenant]
         considered = {limit for call in reading.calls.values() for limit in call.limits}
-        limits = self.limits
+        limits = self._limits
         freed = [one for one in limits if one not in reading.common and one not in considered]
         unneeded = [one for one in (*common, *freed) if one in limits and one.is_open and one not in needed]
         turns = reserved_turns(waiting, unneeded)
@@ -264,22 +293,20 @@ class ClaimAttempt:
             self._store.limiters.set_waiting(turns, tickets)
 
     def _park(self, parking: Parking, paused: Collection[str]) -> None:
-        """Parking in bulk takes at most half of the time, and a tenth while calls start."""
+        """Write the lines and park the calls. If nothing has started, also park the backlog that hides other calls."""
         clock = self._runtime.clock
-        backlog = self._backlog
+        pacing = self._backlog.bulk
         began_at = clock.monotonic()
         has_backlog = parking.has_calls and not self._reading.is_complete
-        is_bulk = has_backlog and not self._started and began_at >= backlog.bulk_at
+        is_bulk = has_backlog and not self._started and not pacing.wait_s(began_at)
         has_more = parking.add_in_bulk(paused) if is_bulk else has_backlog
         parking.write([call.effect_id for call in self._started])
         if is_bulk:
-            gap = _BULK_GAP_WHEN_BUSY if backlog.is_busy(began_at) else 1
-            backlog.bulk_at = clock.monotonic() + gap * (clock.monotonic() - began_at)
+            pacing.note(began_at, clock.monotonic(), is_busy=self._backlog.is_busy(began_at))
         if has_more:
-            wait_s = max(_SOONEST_S, backlog.bulk_at - clock.monotonic())
-            self.waits += [Wait(self._queue, tenant_id, wait_s) for tenant_id in self._open_ids or self._closed_ids]
+            self._claim_again_in(max(_SOONEST_S, pacing.wait_s(clock.monotonic())), self._open_ids or self._closed_ids)
         has_unparked = parking.unpark_obstacles(paused)
-        self.has_hidden_calls |= has_unparked or parking.has_uncovered_calls
+        self._has_hidden_calls |= has_unparked or parking.has_uncovered_calls
 
     def _exempt_lacking(self) -> None:
         """Move the calls that lack a key or a cost to their task's left queue, where a worker computes these.
@@ -294,4 +321,4 @@ class ClaimAttempt:
         self._store.limiters.exempt(queue, lacking, left, self._runtime.default_queue)
         for tenant_id in dict.fromkeys(row["tenant_id"] for row in lacking.values()):
             hint_queue(self._runtime.hints, tenant_id, left)
-        self.has_hidden_calls = True
+        self._has_hidden_calls = True

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, TypeAlias
 from outbox_core.common.limits import MAX_COMMAND_ROWS, MAX_SHARED_TENANTS
 from outbox_core.engine.limits.charges import read_charges
 from outbox_core.engine.limits.choice import Candidate, alternating
-from outbox_core.engine.limits.claiming.reading import claim_order
+from outbox_core.engine.limits.claiming.reading import by_tenant, claim_order
 from outbox_core.engine.model.flow import BACKFILL_RANK
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.engine.limits.claiming.reading import Reading
     from outbox_core.engine.limits.lines import Row
@@ -45,7 +45,19 @@ def calls_per_tenant(count: int, tenants: int) -> int:
 class Finder:
     """Finds the candidates of one claim. The number of commands does not grow with the tenants that can be served."""
 
-    def __init__(self, runtime: EngineRuntime, reading: Reading, paused: Collection[str], *, suspects: bool) -> None:
+    def __init__(
+        self,
+        runtime: EngineRuntime,
+        reading: Reading,
+        paused: Collection[str],
+        known: Collection[str] | None = None,
+        *,
+        suspects: bool,
+    ) -> None:
+        self.known = None if known is None else set(known)
+        """The tenants that are known to have due effects, which saves a read. `of_next_tenants` corrects them."""
+        self.filling_s: dict[str, float] = {}
+        """How long the first of the batches that wait for more calls still waits, by the key of their first limiter."""
         self._runtime = runtime
         self._reading = reading
         self._queue = reading.source.queue
@@ -53,8 +65,8 @@ class Finder:
         self._backlog = runtime.backlogs[self._queue]
         self._paused = paused
         self._suspects = suspects
-        self._sampled = _by_tenant(reading.first.due)
-        self._parked = {} if self._batch else _by_tenant(reading.parked_rows())
+        self._sampled = by_tenant(reading.first.due)
+        self._parked = {} if self._batch else by_tenant(reading.parked_rows())
 
     def of_lines(self) -> list[Candidate]:
         """Return the first calls of the lines that were read."""
@@ -67,14 +79,12 @@ class Finder:
 
     def of_tenants(self, tenant_ids: Sequence[str], count: int) -> list[Candidate]:
         """Return the first calls of these tenants, for a claim of `count`."""
-        return alternating(self._merged(tenant_ids, self._due(tenant_ids, count)).values())
+        return alternating(self._merged(tenant_ids, self._first_due(tenant_ids, count)).values())
 
-    def of_next_tenants(self, last_tenant: str, count: int, known: set[str] | None) -> list[Candidate]:
-        """Return the calls of the tenants whose turn is next. Those with live work precede those with only a backfill.
-
-        `known` has the tenants that are known to have due effects. It saves a read, and is updated in place.
-        """
+    def of_next_tenants(self, last_tenant: str, count: int) -> list[Candidate]:
+        """Return the calls of the tenants whose turn is next. Those with only a backfill come after the others."""
         reading = self._reading
+        known = self.known
         if known is None:
             known = set() if reading.is_complete else set(reading.surveys.due_tenants(reading.source, reading.now))
         elif reading.is_complete:
@@ -94,7 +104,7 @@ class Finder:
         remaining = list(tenant_ids)
         size = min(count + 1, group_size(self._batch))
         while group := remaining[:size]:
-            due = self._due(group, count)
+            due = self._first_due(group, count)
             known.difference_update(set(group) - due.keys())
             waiting = self._merged(group, due)
             if any(_waits_only_for_whole_limits(call) for calls in waiting.values() for call in calls):
@@ -106,25 +116,9 @@ class Finder:
                 break
         return {}
 
-    def _due(self, tenant_ids: Sequence[str], count: int) -> Mapping[str, Sequence[Row]]:
-        """Return each tenant's first due effects that have no permit. A complete survey saves the read."""
-        reading = self._reading
+    def _first_due(self, tenant_ids: Sequence[str], count: int) -> Mapping[str, Sequence[Row]]:
         size = self._batch.size + 1 if self._batch else calls_per_tenant(count, len(tenant_ids))
-        rows = reading.first.due if reading.first.is_complete else self._read_ahead(tenant_ids)
-        if rows is None:
-            rows = reading.surveys.waiting(reading.source, tenant_ids, size, reading.now, reading.permitted_ids)
-        found = _by_tenant(row for row in rows if row["_id"] not in reading.permitted_ids)
-        reading.is_complete &= all(len(own) <= size for own in found.values())
-        return {tenant_id: found[tenant_id][:size] for tenant_id in tenant_ids if tenant_id in found}
-
-    def _read_ahead(self, tenant_ids: Sequence[str]) -> Sequence[Row] | None:
-        """Return the tenants' first effects if the survey has them, and other claims are not taking all of them."""
-        reading = self._reading
-        first_due = reading.first.first_due
-        for rows in map(first_due.get, tenant_ids):
-            if rows is None or (rows and all(row["_id"] in reading.permitted_ids for row in rows)):
-                return None
-        return [row for tenant_id in tenant_ids for row in first_due[tenant_id]]
+        return self._reading.first_due(tenant_ids, size)
 
     def _merged(self, tenant_ids: Sequence[str], due: Mapping[str, Sequence[Row]]) -> Waiting:
         """Return the tenants' parked and other calls together."""
@@ -152,9 +146,8 @@ class Finder:
         self._runtime.controls.note_filling(self._queue, tenant_id, now, wait_s)
         if not wait_s:
             return effects
-        limit = self._reading.common_to(tenant_id)[0]
-        limit.wait_s = min(limit.wait_s or wait_s, wait_s)
-        limit.is_reserved = True
+        key = self._reading.common_to(tenant_id)[0].key
+        self.filling_s[key] = min(self.filling_s.get(key, wait_s), wait_s)
         return ()
 
     def of_other_keys(self) -> list[Candidate]:
@@ -175,10 +168,10 @@ class Finder:
         if after is None:
             after = f"{int(self._runtime.entropy.jitter() * 2**32) % 2**16:04x}"
         now = self._runtime.clock.monotonic()
-        size = _SEARCHED if backlog.is_busy(now) or now < backlog.bulk_at else _SEARCHED_IN_BULK
+        size = _SEARCHED if backlog.is_busy(now) or backlog.bulk.wait_s(now) else _SEARCHED_IN_BULK
         rows = reading.surveys.of_later_keys(reading.source, quota.key, after, size, reading.now)
         calls = alternating(
-            self._candidates(_by_tenant(row for row in rows if row["_id"] not in reading.calls)).values()
+            self._candidates(by_tenant(row for row in rows if row["_id"] not in reading.calls)).values()
         )
         is_at_end = len(rows) < size
         backlog.search_ends = 0 if any(call.can_start for call in calls) else backlog.search_ends + is_at_end
@@ -192,10 +185,3 @@ class Finder:
 def _waits_only_for_whole_limits(call: Candidate) -> bool:
     """Return whether a call waits at most for whole limits."""
     return call.behind is None and not any(limit.quota.is_divided for limit in call.refusing())
-
-
-def _by_tenant(rows: Iterable[Row]) -> dict[str, list[Row]]:
-    found: dict[str, list[Row]] = {}
-    for row in rows:
-        found.setdefault(row["tenant_id"], []).append(row)
-    return found

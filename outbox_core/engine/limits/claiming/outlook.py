@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
+from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.engine.limits.claiming.parking import LONG_WAIT_S
+from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.limits.controls import UNCERTAIN_WAIT_S
 from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.limits.quotas import BURST_S
 from outbox_core.engine.model.stored_queues import parked_queue
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.limits.choice import Candidate
     from outbox_core.engine.limits.claiming.reading import Reading
+    from outbox_core.engine.limits.turns import QueueLimit
     from outbox_core.engine.runtime import EngineRuntime
 
 _KEY_GAP_S = BURST_S / 2
@@ -51,26 +55,36 @@ def note_waits(runtime: EngineRuntime, reading: Reading) -> None:
 
 def waits_of(
     reading: Reading,
-    queue: str,
     tenant_ids: Sequence[str],
     staying: Sequence[Candidate],
     wake_times: Sequence[datetime],
+    filling_s: Mapping[str, float],
 ) -> list[Wait]:
     """Return each tenant's wait for its common limiters or else for its first call, and the wait for the first line."""
     rules = reading.rules
+    queue = rules.planned_queue
+    is_for_all = rules.scope is ClaimScope.ALL_TENANTS
     lines_s = _shortest((wake_at - reading.now).total_seconds() for wake_at in wake_times)
     waits = []
-    if lines_s and not rules.spans_tenants:
+    if lines_s and not is_for_all:
         waits.append(Wait(parked_queue(rules.queue), ANY_TENANT, lines_s))
     for tenant_id in tenant_ids:
-        slowest = max(reading.common_to(tenant_id), key=lambda limit: limit.wait_s, default=None)
-        own = [call for call in staying if rules.spans_tenants or call.tenant_id == tenant_id]
-        calls_s = _shortest([*(call.wait_s for call in own), lines_s if rules.spans_tenants else 0.0])
-        if slowest and slowest.wait_s:
-            waits.append(Wait(queue, tenant_id, slowest.wait_s, slowest.is_reserved, not rules.is_plain))
+        common = (_wait_for(limit, filling_s) for limit in reading.common_to(tenant_id))
+        common_s, is_reserved = max(common, key=itemgetter(0), default=(0.0, False))
+        own = [call for call in staying if is_for_all or call.tenant_id == tenant_id]
+        calls_s = _shortest([*(call.wait_s for call in own), lines_s if is_for_all else 0.0])
+        if common_s:
+            waits.append(Wait(queue, tenant_id, common_s, is_reserved, not rules.is_plain))
         elif calls_s:
             waits.append(Wait(queue, tenant_id, calls_s))
     return waits
+
+
+def _wait_for(limit: QueueLimit, filling_s: Mapping[str, float]) -> tuple[float, bool]:
+    """Return the seconds until a limiter or a filling batch needs another claim, and whether that start is reserved."""
+    if limit.key in filling_s and not limit.was_asked:
+        return min(limit.wait_s or math.inf, filling_s[limit.key]), True
+    return limit.wait_s, limit.is_reserved
 
 
 def _shortest(seconds: Iterable[float]) -> float:

@@ -13,7 +13,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.limits.claiming.rules import Rules
@@ -24,6 +24,14 @@ if TYPE_CHECKING:
 def claim_order(row: Row) -> tuple[int, datetime]:
     """Return the key by which a tenant's effects are sorted."""
     return StoredEffect(row).rank, row["not_before"]
+
+
+def by_tenant(rows: Iterable[Row]) -> dict[str, list[Row]]:
+    """Group effects by their tenants, in the given order."""
+    found: dict[str, list[Row]] = {}
+    for row in rows:
+        found.setdefault(row["tenant_id"], []).append(row)
+    return found
 
 
 class Reading:
@@ -85,6 +93,23 @@ class Reading:
         """Return whether a parked call is still due. A newer debounced call may have postponed it."""
         due_at = StoredEffect(row).not_before
         return due_at is not None and due_at <= self.now
+
+    def first_due(self, tenant_ids: Sequence[str], size: int) -> Mapping[str, Sequence[Row]]:
+        """Return up to `size` of each tenant's first due effects that have no permit. The first read may have them."""
+        rows = self.first.due if self.first.is_complete else self._read_ahead(tenant_ids)
+        if rows is None:
+            rows = self.surveys.waiting(self.source, tenant_ids, size, self.now, self.permitted_ids)
+        found = by_tenant(row for row in rows if row["_id"] not in self.permitted_ids)
+        self.is_complete &= all(len(own) <= size for own in found.values())
+        return {tenant_id: found[tenant_id][:size] for tenant_id in tenant_ids if tenant_id in found}
+
+    def _read_ahead(self, tenant_ids: Sequence[str]) -> Sequence[Row] | None:
+        """Return the tenants' first effects if the first read has them, and other claims are not taking all of them."""
+        first_due = self.first.first_due
+        for rows in map(first_due.get, tenant_ids):
+            if rows is None or (rows and all(row["_id"] in self.permitted_ids for row in rows)):
+                return None
+        return [row for tenant_id in tenant_ids for row in first_due[tenant_id]]
 
     def have_charges(self, rows: Iterable[Row]) -> list[Row]:
         """Return the effects that have the keys and costs that they need, and note the others as `lacking`."""

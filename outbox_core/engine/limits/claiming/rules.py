@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+from enum import Enum, auto
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits.limiters import TENANT_LIMIT
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.limits.turns import LimiterRef
-from outbox_core.engine.model.stored_queues import is_parked, limiter_key, task_of, unparked_queue
+from outbox_core.engine.model.stored_queues import is_parked, limiter_key, parked_queue, task_of, unparked_queue
 from outbox_core.engine.runtime import unlimited_quota
 
 if TYPE_CHECKING:
@@ -27,6 +28,17 @@ def _slots(count: int) -> Quota:
     return Quota(TENANT_LIMIT, concurrency=min(count, _MAX_TENANT_SLOTS), per_tenant=True)
 
 
+class ClaimScope(Enum):
+    """Whose calls a claim reads."""
+
+    GIVEN_TENANTS = auto()
+    """Each tenant has its own limiters, so the claim serves only the tenants that it is given."""
+    ALL_TENANTS = auto()
+    """The tenants share a limiter, so the claim chooses among all of them, in turn. It reads the due lines too."""
+    DUE_LINES = auto()
+    """Each tenant has its own limiters, and the claim is for the parked queue. It serves the lines that are due."""
+
+
 class Rules:
     """The limits of a stored queue in this process's code and settings, without operators' overrides."""
 
@@ -41,16 +53,13 @@ class Rules:
         """The limits of the task or bot, beginning with the whole ones, which claims compete for most."""
         slots = runtime.limits.tenant_slots
         self.quotas = [*self.own, _slots(slots)] if slots else self.own
-        """Those, and the setting TENANT_SLOTS."""
-
-    @property
-    def spans_tenants(self) -> bool:
-        """Whether the calls of different tenants can need the same limiter."""
-        return any(not quota.per_tenant for quota in self.own)
-
-    def chooses_tenants(self, queue: str) -> bool:
-        """Return whether a claim in this form of the queue, parked or not, chooses the tenants itself."""
-        return self.spans_tenants or is_parked(queue)
+        """The limits of the task or bot, and the setting TENANT_SLOTS."""
+        if any(not quota.per_tenant for quota in self.own):
+            self.scope = ClaimScope.ALL_TENANTS
+        else:
+            self.scope = ClaimScope.DUE_LINES if is_parked(queue) else ClaimScope.GIVEN_TENANTS
+        self.planned_queue = parked_queue(self.queue) if self.scope is ClaimScope.DUE_LINES else self.queue
+        """The stored queue for which the next claim of this scope is planned."""
 
     @property
     def has_keys(self) -> bool:

@@ -119,6 +119,6 @@ def test_a_claim_reads_no_pauses_if_it_is_given_the_paused_tenants(hourly):
     hourly.append("a")
     hourly.append("x", "other")
     store = FaultyStore(hourly.store)
-    claim = Admission(store, hourly.runtime, LIMITED).claim(["acme"], 1, paused=["acme"])
+    claim = Admission(store, hourly.runtime, LIMITED).claim(["acme"], 1, paused=["acme"]).claim
     assert [effect.event_id for effect in claim.effects] == ["x"]
     assert store.calls == ["surveys.survey", "limiters.grant", "effects.claim_due"]
