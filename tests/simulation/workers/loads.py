@@ -2,13 +2,14 @@
 
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from statistics import mean
 from typing import NamedTuple
 from unittest.mock import patch
 
-from celery import chain, chord
+from celery import chain, chord, group
 
-from outbox_core import Batch
+from outbox_core import Batch, Limit
 from outbox_core.engine.dispatch.wakeups import Wakeups
 from outbox_core.engine.store.polling import Polling
 from tests.simulation.workers.server import Chances, Stream
@@ -21,6 +22,7 @@ _OPTIONS = {
     "batch": {"batch": Batch(size=20, wait="1s")},
 }
 _LINKS = 4
+_limit_numbers = count()  # A process cannot define one name with different values.
 
 
 class Calls(NamedTuple):
@@ -32,6 +34,11 @@ class Calls(NamedTuple):
     kind: str = "plain"
     after_s: float = 0
     tenants: int = 1
+    limit: tuple[tuple[str, object], ...] = ()
+    """The options of a `Limit`. If it is per key, the calls take turns among this many `keys`."""
+    keys: int = 1
+    backlog: int = 0
+    """How many further calls with another key precede them. Nothing waits for those."""
 
 
 class Figures(NamedTuple):
@@ -117,7 +124,7 @@ class _Sender:
         scheduler = self._simulation.scheduler
         kind = self._calls.kind
 
-        def work(task, *args, number=None, event=None):
+        def work(task, *args, number=None, event=None, **_):
             if kind == "step" and number is not None:
                 task.step.call("child", task.si())
             if event and event["type"] == "live":
@@ -127,7 +134,11 @@ class _Sender:
                     self.waits[one] = scheduler.monotonic() - self._sent_at[one]
             scheduler.sleep(self._calls.seconds * self._simulation.random.uniform(0.95, 1.05))
 
-        return self._simulation.app.task(work, name=self._name, bind=True, shared=False, **_OPTIONS.get(kind, {}))
+        options = dict(_OPTIONS.get(kind, {}))
+        if self._calls.limit:
+            limit = Limit(f"{self._name}-{next(_limit_numbers)}", **dict(self._calls.limit))
+            options["limit"] = limit.using(key=lambda key=0, **_: key) if limit.per_key else limit
+        return self._simulation.app.task(work, name=self._name, bind=True, shared=False, **options)
 
     def _subscribe(self, tenant):
         outbox = self._simulation.outbox
@@ -141,6 +152,9 @@ class _Sender:
         if calls.kind == "backfill":
             simulation.outbox.backfill(self._name, since="1h", by="ann", why="test")
         simulation.scheduler.run_for(calls.after_s)
+        if calls.backlog:
+            backlog = group(self._task.si(key=0) for _ in range(calls.backlog))
+            simulation.client(partial(backlog.apply_async, tenant=f"{self._name}-0"))
         for number in range(calls.count):
             simulation.client(partial(self._send, number))
             if calls.per_second:
@@ -161,5 +175,8 @@ class _Sender:
                 chain(*others, last).apply_async(tenant=tenant)
             case "chord":
                 chord(others, last).apply_async(tenant=tenant)
+            case _ if self._calls.limit:
+                key = bool(self._calls.backlog) + number % self._calls.keys
+                task.si(number=number, key=key).apply_async(tenant=tenant)
             case _:
                 last.apply_async(tenant=tenant)
