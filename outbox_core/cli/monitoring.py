@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import sys
 import time
 from typing import TYPE_CHECKING, Any
@@ -196,7 +195,7 @@ def _overview_document(overview: Overview) -> Mapping[str, Any]:
             {"tenant": tenant, "consumer": consumer, "seconds": age.total_seconds()}
             for (tenant, consumer), age in overview.waiting.items()
         ],
-        "conditions": [dataclasses.asdict(condition) for condition in overview.conditions],
+        "conditions": [fields_of(one, ("alarm", "subject", "text", "since")) for one in overview.conditions],
         "counts": [{"name": name, "label": label, "value": value} for (name, label), value in overview.counts.items()],
     }
     unknown = sorted(key for key in document if key.removesuffix("_seconds") in overview.unknown)

@@ -11,7 +11,7 @@ from outbox_core.engine.model.effect import BOARD
 from outbox_core.events.model import Event
 from outbox_core.events.run_ids import report_run_id
 from outbox_core.tasks.display import one_line
-from outbox_core.telemetry.meters import Alarm
+from outbox_core.telemetry.meters import Alarm, Target, TargetKind
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -78,6 +78,7 @@ def _report_long_chain(runtime: Runtime, event: Event) -> None:
         f"a chain of events is more than {MAX_DEPTH} deep, so subscription {cause.subscription} may be in a loop; "
         f"see `outbox events show --tenant {event.tenant_id} {event.event_id}`"
     )
-    runtime.meters.alarm(Alarm.LONG_EVENT_CHAIN, event.tenant_id, text)
+    target = Target(TargetKind.EVENT, event.event_id, event.tenant_id)
+    runtime.meters.alarm(Alarm.LONG_EVENT_CHAIN, event.tenant_id, text, target)
     if runtime.log_throttle.is_time(f"long chain {event.tenant_id}", runtime.clock.monotonic()):
         _log.error("tenant %s: %s", event.tenant_id, text)

@@ -1,16 +1,16 @@
-"""Link an alarm to the work that it is about. An alarm stores only its subject and its text, so these are parsed."""
+"""Link an alarm to the work that it is about."""
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, assert_never
 
-from outbox_core.telemetry.meters import Alarm
+from outbox_core.telemetry.meters import Alarm, TargetKind
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator
 
     from outbox_core.flower.base import Page
+    from outbox_core.telemetry.meters import Target
     from outbox_core.telemetry.metrics import ActiveAlarm
 
 _CONSUMER_ALARMS = (Alarm.CONSUMER_STOPPED, Alarm.CONSUMER_DEAD_LETTER, Alarm.UNKNOWN_LIFECYCLE_EVENT)
@@ -18,22 +18,24 @@ _CONSUMER_ALARMS = (Alarm.CONSUMER_STOPPED, Alarm.CONSUMER_DEAD_LETTER, Alarm.UN
 
 def alarm_links(page: Page, alarm: ActiveAlarm, task_names: Container[str]) -> dict[str, str]:
     """Return URLs by their captions, the most specific first."""
-    return dict((*_links_of_text(page, alarm.text), *_links_of_subject(page, alarm, task_names)))
+    of_target = [_link_of_target(page, alarm.target)] if alarm.target else []
+    return dict((*of_target, *_links_of_subject(page, alarm, task_names)))
 
 
-def _links_of_text(page: Page, text: str) -> Iterator[tuple[str, str]]:
-    if found := re.search(r"`outbox tasks show (\S+) --tenant (\S+)`", text):
-        yield "Show the task", page.task_url(found[1], found[2])
-    elif found := re.fullmatch(r"task .+\[(\S+)\] waits for it", text):
-        yield "Show the task", page.task_url(found[1], "")
-    elif found := re.fullmatch(r"effect (.+) waits for it", text):
-        yield "Show the work", page.link("effect", id=found[1])
-    elif found := re.search(r"`outbox tasks list --name (\S+)`", text):
-        yield "Show the tasks", page.link("tasks", name=found[1], tenant="")
-    elif found := re.search(r"`outbox events show --tenant (\S+) (.+)`", text):
-        yield "Show the event", page.link("event", tenant=found[1], id=found[2])
-    elif found := re.search(r"\(for example in (.+?)\)\. ", text):
-        yield "Find the example", page.link("tasks", search=found[1], tenant="")
+def _link_of_target(page: Page, target: Target) -> tuple[str, str]:
+    match target.kind:
+        case TargetKind.TASK:
+            return "Show the task", page.task_url(target.id, target.tenant_id)
+        case TargetKind.EFFECT:
+            return "Show the work", page.link("effect", id=target.id)
+        case TargetKind.TASK_NAME:
+            return "Show the tasks", page.link("tasks", name=target.id, tenant="")
+        case TargetKind.EVENT:
+            return "Show the event", page.link("event", tenant=target.tenant_id, id=target.id)
+        case TargetKind.EXAMPLE:
+            return "Find the example", page.link("tasks", search=target.id, tenant="")
+        case _:
+            assert_never(target.kind)
 
 
 def _links_of_subject(page: Page, alarm: ActiveAlarm, task_names: Container[str]) -> Iterator[tuple[str, str]]:

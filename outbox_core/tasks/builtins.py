@@ -113,7 +113,7 @@ from outbox_core.tasks.steps.signalling import deliver_signal
 from outbox_core.tasks.steps.values import decode_value
 from outbox_core.tasks.task import DurableTask, mapped_task, outbox_of
 from outbox_core.tasks.waits import NotTakenError
-from outbox_core.telemetry.meters import Alarm
+from outbox_core.telemetry.meters import Alarm, Target, TargetKind
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -456,7 +456,7 @@ def _alarm_if_lasting(task: _OwnTask, server: str) -> Iterator[None]:
         if task.request.retries and run.now() - run.effect.created_at > _LASTING_FAILURE:
             command = f"outbox tasks list --name {task.name}"
             text = f"the {server} has not taken what tasks have sent for over a minute; `{command}` shows why"
-            run.runtime.meters.alarm(Alarm.UNDELIVERED, server, text)
+            run.runtime.meters.alarm(Alarm.UNDELIVERED, server, text, Target(TargetKind.TASK_NAME, task.name))
         raise
 
 

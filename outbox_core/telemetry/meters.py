@@ -34,13 +34,37 @@ class Failure(NamedTuple):
     error: str
 
 
+class TargetKind(StrEnum):
+    """What the id of a `Target` identifies."""
+
+    TASK = "task"
+    EFFECT = "effect"
+    EVENT = "event"
+
+    TASK_NAME = "task_name"
+    """All calls of a task."""
+
+    EXAMPLE = "example"
+    """The call or event in which a check has failed, if it is not the running task."""
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The work that an alarm is about. `tenant_id` is "" if the alarm names no tenant."""
+
+    kind: TargetKind
+    id: str
+    tenant_id: str = ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Raised:
-    """An alarm condition, with its subject and a one-line description."""
+    """An alarm condition, with its subject, a one-line description, and the work that it is about."""
 
     alarm: str
     subject: str
     text: str
+    target: Target | None = None
 
 
 class Count(StrEnum):
@@ -120,7 +144,7 @@ class Meters:
     def count(self, what: Count, by: float = 1, label: str = "") -> None:
         """Increment a counter. `label` must have low cardinality."""
 
-    def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
+    def alarm(self, alarm: Alarm, subject: str, text: str, target: Target | None = None) -> None:
         """Raise an alarm for a subject such as a tenant or bot. Repeated calls keep it active."""
 
     def failed_check(self, finding: Finding) -> None:
@@ -131,17 +155,24 @@ class Meters:
     def alarm_of_check(self, finding: Finding) -> None:
         """Raise the alarm of a failed check, or keep it active."""
         example_id = finding.example or log_context().get("event_id")
-        example = f" ({_example_text(example_id)})" if example_id else ""
-        self.alarm(Alarm.FAILED_CHECK, finding.key, f"{finding.detail}{example}. {finding.check.consequence}")
+        target = _example_target(example_id) if example_id else None
+        example = f" ({_example_text(target)})" if target else ""
+        self.alarm(Alarm.FAILED_CHECK, finding.key, f"{finding.detail}{example}. {finding.check.consequence}", target)
 
     def settled(self, effect: Effect, settlement: Settlement, timing: Timing | None = None) -> None:
         """Count a settlement that was written. `timing` is given if a task ran."""
 
 
-def _example_text(example_id: str) -> str:
-    """If the example is the running task, return a command with its tenant, because tenants can share an id."""
+def _example_target(example_id: str) -> Target:
+    """Return a check's example. If it is the running task, it has its tenant, because tenants can share an id."""
     match split_key(log_context().get("effect_id", "")):
         case [tenant_id, kind, task_id] if (kind, task_id) == (TASKS, example_id):
-            return f"see `outbox tasks show {shlex.quote(task_id)} --tenant {tenant_id}`"
+            return Target(TargetKind.TASK, task_id, tenant_id)
         case _:
-            return f"for example in {example_id}"
+            return Target(TargetKind.EXAMPLE, example_id)
+
+
+def _example_text(target: Target) -> str:
+    if target.kind is TargetKind.TASK:
+        return f"see `outbox tasks show {shlex.quote(target.id)} --tenant {target.tenant_id}`"
+    return f"for example in {target.id}"

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import threading
 from collections import defaultdict, deque
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.common.system import Clock
     from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.outcomes import Settlement
+    from outbox_core.telemetry.meters import Target
     from outbox_core.telemetry.metrics import MetricsStore
     from outbox_core.telemetry.task_runs import Timing
 
@@ -114,15 +116,18 @@ class StoredMeters(Meters):
             known.add(key)
         return key if key in known else REST
 
-    def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
+    def alarm(self, alarm: Alarm, subject: str, text: str, target: Target | None = None) -> None:
         """Buffer an alarm. Each condition is stored at most once a minute."""
         subject = bounded(subject)[:MAX_SUBJECT_CHARS]
         text = bounded(text)
+        target = replace(target, id=bounded(target.id)) if target else None
         if not self._alarm_throttle.is_time(f"{alarm.value}|{subject}", self._clock.monotonic()):
             return
         with self._lock:
             if len(self._alarms) < MAX_ALARMS:
-                self._alarms[alarm.value, subject] = Raised(alarm=alarm.value, subject=subject, text=text)
+                self._alarms[alarm.value, subject] = Raised(
+                    alarm=alarm.value, subject=subject, text=text, target=target
+                )
             self._ensure_thread()
 
     def flush(self) -> None:

@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from outbox_core.engine.model.outcomes import PassedOver
 from outbox_core.engine.run.running import report_unknown
-from outbox_core.telemetry.meters import Alarm
+from outbox_core.telemetry.meters import Alarm, Target, TargetKind
 from tests.flower.documents import Documents
 from tests.flower.test_routes import MARKUP, app, flower, links, loaded  # noqa: F401 - fixtures
 from tests.flower.test_support_browser import look_on_both
@@ -48,7 +48,9 @@ def test_a_failed_check_links_to_its_call_and_to_all_calls(page, documents):
 def test_other_alarms_link_to_their_work(client, documents):
     runtime = documents.outbox.runtime
     now = documents.outbox.store.maintenance.now()
-    call = SimpleNamespace(label="task docs.gone[a/1]", tenant_id="acme", created_at=now - timedelta(hours=1))
+    call = SimpleNamespace(
+        label="a call", call=object(), task_id="a/1", tenant_id="acme", created_at=now - timedelta(hours=1)
+    )
     report_unknown(runtime, call, PassedOver("this worker has no durable task 'docs.gone'"), now)
     runtime.meters.alarm(Alarm.UNCONSUMED_QUEUE, "mail", MARKUP)
     runtime.meters.alarm(Alarm.DEAD_EVENT, "acme", "it broke")
@@ -58,3 +60,19 @@ def test_other_alarms_link_to_their_work(client, documents):
     assert links(overview, "Show the tasks") == ["/outbox/tasks?queue=mail&state=waiting"]
     assert links(overview, "Show the events") == ["/outbox/dead?kind=event&tenant=acme"]
     assert MARKUP not in overview
+
+
+@pytest.mark.parametrize(
+    ("target", "caption", "url"),
+    [
+        (Target(TargetKind.TASK, "a 1", "acme"), "Show the task", "/outbox/task?id=a+1&tenant=acme"),
+        (Target(TargetKind.EFFECT, "acme|1|mail"), "Show the work", "/outbox/effect?id=acme%7C1%7Cmail"),
+        (Target(TargetKind.TASK_NAME, "outbox.send"), "Show the tasks", "/outbox/tasks?name=outbox.send"),
+        (Target(TargetKind.EVENT, "7", "acme"), "Show the event", "/outbox/event?tenant=acme&id=7"),
+        (Target(TargetKind.EXAMPLE, "7"), "Find the example", "/outbox/tasks?search=7"),
+    ],
+)
+def test_a_link_does_not_depend_on_the_alarms_text(client, documents, target, caption, url):
+    documents.outbox.runtime.meters.alarm(Alarm.UNDELIVERED, "broker", "in other words", target)
+    documents.outbox.flush_meters()
+    assert links(loaded(client, "/outbox"), caption) == [url]

@@ -17,7 +17,7 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.outcomes import Failed, PassedOver, Postponed, RunRecord, bounded
 from outbox_core.engine.run.coroutines import time_limits
 from outbox_core.errors import BotOverstayedError, DefinitiveError, RetryLater
-from outbox_core.telemetry.meters import Alarm
+from outbox_core.telemetry.meters import Alarm, Target, TargetKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -177,7 +177,9 @@ def report_unknown(runtime: EngineRuntime, effect: Effect, outcome: PassedOver, 
         if runtime.log_throttle.is_time(f"met {outcome.error}", runtime.clock.monotonic()):
             _unknown_log.warning("%s; %s waits for a worker that does", outcome.error, effect.label)
         return
-    runtime.meters.alarm(Alarm.UNKNOWN_KIND, outcome.error, f"{effect.label} waits for it")
+    is_task = effect.call is not None
+    target = Target(TargetKind.TASK, effect.task_id) if is_task else Target(TargetKind.EFFECT, effect.effect_id)
+    runtime.meters.alarm(Alarm.UNKNOWN_KIND, outcome.error, f"{effect.label} waits for it", target)
     if runtime.log_throttle.is_time(outcome.error, runtime.clock.monotonic()):
         _unknown_log.error(
             "tenant %s: %s has waited for %d s, and %s; start a worker that does, or cancel it",

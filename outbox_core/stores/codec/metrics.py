@@ -18,7 +18,7 @@ from outbox_core.telemetry.metrics import ActiveAlarm, Activity, first_of, longe
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.telemetry.meters import Raised
+    from outbox_core.telemetry.meters import Raised, Target
     from outbox_core.telemetry.metrics import Overview
 
 
@@ -36,13 +36,14 @@ def alarm_key(condition: Raised) -> str:
     return join_key(condition.alarm, condition.subject)
 
 
-def active_alarm_of(alarm: str, document: Mapping[str, Any]) -> ActiveAlarm:
+def active_alarm_of(alarm: str, document: Mapping[str, Any], target: Target | None = None) -> ActiveAlarm:
     """Decode a stored alarm condition."""
     since = document.get("since")
     return ActiveAlarm(
         alarm=alarm,
         subject=str(document.get("subject", "")),
         text=str(document.get("text", "")),
+        target=target,
         since=since if isinstance(since, datetime) else None,
     )
 

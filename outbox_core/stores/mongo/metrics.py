@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import asdict
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -34,6 +33,7 @@ from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW, before_n
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.store import DueLine, QueueDemand
+from outbox_core.stores.codec.alarm_targets import target_fields, target_of
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.codec.metrics import (
     DeadCount,
@@ -391,7 +391,13 @@ class MongoMetricsStore:
     def _alarms(self, top: int) -> tuple[dict[str, int], Sequence[ActiveAlarm]]:
         """Return the number of active conditions per alarm and the first `top` of each."""
         since = before_now(ALARM_ACTIVE_FOR)
-        output = {"subject": "$subject", "text": "$text", "since": "$first_at"}
+        output = {
+            "subject": "$subject",
+            "text": "$text",
+            "since": "$first_at",
+            "target": "$target",
+            "text_hash": "$text_hash",
+        }
         first = {"$topN": {"n": top, "sortBy": {"first_at": 1, "_id": 1}, "output": output}}
         pipeline: list[dict[str, Any]] = [
             {"$match": {"$expr": {"$gt": ["$last_at", since]}}},
@@ -399,7 +405,9 @@ class MongoMetricsStore:
             {"$sort": {"_id": 1}},
         ]
         found = list(self._of("alarms").aggregate(pipeline, hint="alarm_ttl"))
-        active = [active_alarm_of(str(one["_id"]), condition) for one in found for condition in one["first"]]
+        active = [
+            active_alarm_of(str(one["_id"]), stored, target_of(stored)) for one in found for stored in one["first"]
+        ]
         return {str(one["_id"]): one["conditions"] for one in found}, active
 
     def _of(self, collection: str) -> Collection[dict[str, Any]]:
@@ -457,7 +465,13 @@ def _upsert(increment: Increment) -> UpdateOne:
 
 
 def _alarm_upsert(condition: Raised) -> UpdateOne:
-    fields = {name: {"$literal": text} for name, text in asdict(condition).items()}
+    values = {
+        "alarm": condition.alarm,
+        "subject": condition.subject,
+        "text": condition.text,
+        **target_fields(condition),
+    }
+    fields = {name: {"$literal": value} for name, value in values.items()}
     first = {"$ifNull": ["$first_at", NOW]}
     times = {"$add": [{"$cond": [{"$isNumber": "$times"}, "$times", 0]}, 1]}
     update = [{"$set": {**fields, "first_at": first, "last_at": NOW, "times": times}}]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -278,7 +278,7 @@ class PostgresMetrics:
         statement = """INSERT INTO OUTBOX.alarms (alarm, subject, text) VALUES (%(alarm)s, %(subject)s, %(text)s)
             ON CONFLICT (alarm, subject) DO UPDATE SET text = excluded.text, last_at = now()"""
         for condition in conditions:
-            self._query(statement, **asdict(condition))
+            self._query(statement, alarm=condition.alarm, subject=condition.subject, text=condition.text)
 
     def alarm_subjects(self, alarm: str) -> set[str]:
         statement = "SELECT subject FROM OUTBOX.alarms WHERE alarm = %(alarm)s AND last_at > now() - %(age)s"

@@ -15,7 +15,7 @@ from outbox_core.lifecycle.consumers import Start
 from outbox_core.operations.erasure import TenantErasure
 from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.tasks.sql.relay import Relay
-from outbox_core.telemetry.meters import Alarm
+from outbox_core.telemetry.meters import Alarm, Target, TargetKind
 from tests.tasks.sql.personal_data import holding
 
 pytestmark = pytest.mark.promise("T25")
@@ -81,6 +81,7 @@ class Site:
         boards.create_card(marker, marker, card_id=marker)
         boards.delete_card(marker)
         outbox.runtime.meters.alarm(Alarm.UNREADABLE_SUBSCRIPTION, tenant, marker)
+        outbox.runtime.meters.alarm(Alarm.FAILED_CHECK, marker, "it failed", Target(TargetKind.TASK, marker, tenant))
         self.work(tenant)
         outbox.hold_limit("own_limit", "1h", tenant=tenant, by="ada", why=marker)
         outbox.pause_tenant(tenant, by="ada", why=marker)

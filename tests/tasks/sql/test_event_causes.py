@@ -73,6 +73,7 @@ def _chain(length):
 def test_a_chain_over_100_deep_raises_an_alarm_and_continues(length, alarms):
     outbox = _chain(length).outbox
     assert [condition.alarm for condition in outbox.overview().conditions] == alarms
+    assert [condition.target.kind for condition in outbox.overview().conditions] == ["event"] * len(alarms)
     assert len(outbox.event(length).causes) == min(length - 1, 100)
 
 
