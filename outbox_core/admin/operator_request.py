@@ -33,6 +33,8 @@ class OperatorRequest:
     without_undo: bool = False
     at_deadline: bool = False
     """Whether the task is stopped because its own deadline has passed."""
+    is_automatic: bool = False
+    """Whether a worker pauses a subscription because its endpoint is gone."""
     despite: tuple[str, ...] = ()
     accepted: tuple[tuple[str, str], ...] = ()
 

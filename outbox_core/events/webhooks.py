@@ -41,7 +41,8 @@ def pause_gone_endpoint(
     if not isinstance(current, Subscription) or not current.enabled or current.vars != sent.vars:
         return Postponed(timedelta(0), "its subscription has changed during the delivery", run.finished_at, run)
     scope = Scope(PauseKind.SUBSCRIPTION, sent.tenant_id, sent.sub_id)
-    request = OperatorRequest(by=_PAUSED_BY, why=f"{error.origin} {_GONE}", operation=runtime.entropy.token())
+    why = f"{error.origin} {_GONE}"
+    request = OperatorRequest(by=_PAUSED_BY, why=why, operation=runtime.entropy.token(), is_automatic=True)
     if store.subscriptions.pause(scope, request):
         _log.warning("%s is paused, and keeps its deliveries: %s", scope, request.why)
     return Paused(run)
@@ -49,7 +50,7 @@ def pause_gone_endpoint(
 
 def end_automatic_pause(store: Store, runtime: Runtime, tenant_id: str, sub_id: str) -> None:
     """End the pause that a 410 put on a subscription that is now disabled or removed. Workers drop its deliveries."""
-    automatic = [pause.scope for pause in store.pauses.all() if pause.by == _PAUSED_BY and pause.why.endswith(_GONE)]
+    automatic = [pause.scope for pause in store.pauses.all() if pause.is_automatic]
     scope = next((one for one in automatic if one.tenant_id == tenant_id and one.name == sub_id), None)
     if scope is None:
         return

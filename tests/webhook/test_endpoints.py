@@ -217,3 +217,29 @@ def test_ending_a_subscription_ends_only_an_automatic_pause(kit, endpoints, comm
     kit.outbox.pause_subscription(tenant, "shop", **OPERATOR)
     command(f"subscriptions {verb} --tenant '{tenant}' shop")
     assert [pause.by for pause in kit.outbox.paused()] == ["ann"]
+
+
+def test_an_automatic_pause_is_not_recognized_by_its_reason(kit, endpoints, command, monkeypatch):
+    monkeypatch.setattr("outbox_core.events.webhooks._GONE", "no longer exists")
+    subscribe(kit, endpoints)
+    endpoints.answers["broken"] = (410, {})
+    publish(kit, [0])
+    kit.outbox.pause_subscription(kit.tenant, "healthy", by="outbox", why="its host answered 410 Gone")
+    assert [pause.is_automatic for pause in kit.outbox.paused()] == [True, False]
+    for name in ("broken", "healthy"):
+        command(f"subscriptions disable --tenant {kit.tenant} {name}")
+    assert [pause.scope.name for pause in kit.outbox.paused()] == ["healthy"]
+
+
+@pytest.mark.parametrize(
+    ("by", "why", "is_automatic"),
+    [
+        ("outbox", "https://shop.example answered 410 Gone", True),
+        ("ann", "https://shop.example answered 410 Gone", False),
+        ("outbox", "a look", False),
+    ],
+)
+def test_a_pause_that_0_7_0_has_stored_is_recognized_by_its_author_and_reason(harness, by, why, is_automatic):
+    scope = {"_id": "subscription|acme|shop", "kind": "subscription", "tenant_id": "acme", "name": "shop"}
+    harness.put_raw("pauses", {**scope, "by": by, "why": why, "operation": "1", "at": harness.now()})
+    assert [pause.is_automatic for pause in harness.store.pauses.all()] == [is_automatic]

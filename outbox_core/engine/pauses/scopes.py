@@ -155,13 +155,17 @@ def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
-    """An active pause, with its start time, operator and reason. If it has an `until`, workers lift it at that time."""
+    """An active pause, with its start time, operator and reason. If it has an `until`, workers lift it at that time.
+
+    It `is_automatic` if a worker has paused a subscription because its webhook's endpoint answered 410 Gone.
+    """
 
     scope: Scope
     at: datetime
     by: str
     why: str
     until: datetime | None = None
+    is_automatic: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -308,7 +308,7 @@ def write_pause(
     transaction: Transaction, scope: Scope, request: OperatorRequest, duration: timedelta | None = None
 ) -> None:
     """Write a pause and its audit record."""
-    fields: dict[str, Any] = {name: {"$literal": text} for name, text in pause_document(scope, request).items()}
+    fields: dict[str, Any] = {name: {"$literal": value} for name, value in pause_document(scope, request).items()}
     if duration is not None:
         fields["until"] = {"$add": [NOW, round(1_000 * duration.total_seconds())]}
     stored = transaction.database[PAUSES].find_one_and_update(
@@ -410,7 +410,7 @@ def _subscriptions_in(scope: Scope) -> tuple[dict[str, Any], str]:
     return {"bot_id": scope.name, "tenant_id": scope.tenant_id or {"$gt": ""}}, "by_bot"
 
 
-def pause_document(scope: Scope, request: OperatorRequest) -> dict[str, str]:
+def pause_document(scope: Scope, request: OperatorRequest) -> dict[str, str | bool]:
     """Return the stored form of a pause, without its time."""
     return {
         "_id": scope.key,
@@ -419,6 +419,7 @@ def pause_document(scope: Scope, request: OperatorRequest) -> dict[str, str]:
         "name": scope.name,
         "by": request.by,
         "why": request.why,
+        "automatic": request.is_automatic,
         "operation": request.operation,
     }
 

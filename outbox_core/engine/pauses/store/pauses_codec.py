@@ -35,6 +35,8 @@ class PauseDocument(StoredDocument):
     at: Time
     by: Text = ""
     why: Text = ""
+    automatic: bool | None = None
+    """See `Pause.is_automatic`. Release 0.7.0 does not store it, and removes it when it replaces the pause."""
     until: Time | None = None
     lifted_at: Time | None = None
     """When it was lifted. The document is kept, because workers may still pause effects that they had claimed."""
@@ -49,7 +51,14 @@ def active_pauses(documents: Iterable[Mapping[str, Any]], consumers: Iterable[Ma
     """
     recorded = dict(_decoded(documents))
     pauses = [
-        Pause(scope=scope, at=stored.at, by=stored.by, why=stored.why, until=stored.until)
+        Pause(
+            scope=scope,
+            at=stored.at,
+            by=stored.by,
+            why=stored.why,
+            until=stored.until,
+            is_automatic=_is_automatic(stored),
+        )
         for scope, stored in recorded.items()
         if scope.kind is not PauseKind.CONSUMER
     ]
@@ -63,6 +72,15 @@ def active_pauses(documents: Iterable[Mapping[str, Any]], consumers: Iterable[Ma
         why = stored.why if stored else NOT_RECORDED
         pauses.append(Pause(scope=scope, at=consumer["paused_at"], by=by, why=why))
     return sorted(pauses, key=lambda pause: pause.scope.key)
+
+
+def _is_automatic(stored: PauseDocument) -> bool:
+    return _is_automatic_in_0_7(stored) if stored.automatic is None else stored.automatic
+
+
+def _is_automatic_in_0_7(stored: PauseDocument) -> bool:
+    """Recognize an automatic pause that release 0.7.0 has stored. These texts do not follow later wording."""
+    return stored.by == "outbox" and stored.why.endswith("answered 410 Gone")
 
 
 def lifted_pauses(documents: Iterable[Mapping[str, Any]]) -> list[LiftedPause]:
