@@ -44,6 +44,13 @@ def print_schedules(schedules: Sequence[TaskSchedule]) -> None:
     print_table(columns, rows, folds=("schedule", "call", "when", "last"))
 
 
+def _state_text(schedule: TaskSchedule) -> str:
+    """Return a schedule's state with its note. The note of a pause already says that it is paused."""
+    if schedule.state == "paused":
+        return schedule.note
+    return f"{schedule.state}: {schedule.note}" if schedule.note else schedule.state
+
+
 @click.command()
 @_one_schedule
 def show(*, name: str, tenant: str | None, as_json: bool) -> None:
@@ -60,14 +67,13 @@ def show(*, name: str, tenant: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"schedule": asdict(schedule)})
         return
-    state = (schedule.state, schedule.note)
     fields = {
         "schedule": schedule.name,
         "tenant": "" if schedule.tenant_id == DEFAULT_TENANT else schedule.tenant_id,
         "call": schedule.task and f"{schedule.task}({schedule.arguments})",
         "when": schedule.when,
         "source": schedule.source,
-        "state": schedule.note if schedule.note.startswith(schedule.state) else ": ".join(filter(None, state)),
+        "state": _state_text(schedule),
         "next": ", ".join(map(instant_text, schedule.next_times)),
         "after an outage": schedule.task and schedule.after_outage,
         "missed so far": schedule.missed,

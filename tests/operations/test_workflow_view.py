@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -375,6 +376,28 @@ def test_expired_members_are_counted(stored):
     stored.effects.delete_many({"state": "done"})
     assert tree(stored, result.id) == ["chord failed", "  value failed !", "total never"]
     assert stored.app.outbox.workflow(result.id).nodes[0].note == "1 failed, 3 succeeded"
+
+
+def test_the_label_of_an_expired_caller_does_not_depend_on_its_note(stored):
+    caller = stored._task("caller", lambda _: stored.total.delay(1).id)
+    result = caller.delay()
+    stored.work()
+    stored.effects.delete_one({"bot_id": "caller"})
+    expired = stored.app.outbox.workflow(result.id).nodes[0]
+    assert (expired.id, expired.label, replace(expired, note="in other words").label) == (
+        result.id,
+        "unknown",
+        "unknown",
+    )
+    later = stored.app.outbox.workflow((stored.value.s(1) | stored.total.s()).delay().id).nodes[-1]
+    assert replace(later, note=expired.note).label == "not started"
+
+
+def test_a_chord_whose_members_are_missing_is_unknown(stored):
+    result = chord([stored.value.s(number) for number in range(2)], stored.total.s()).delay()
+    stored.effects.delete_many({})
+    group_node = stored.app.outbox.workflow(result.id).nodes[0]
+    assert (group_node.note, replace(group_node, note="in other words").label) == ("2 not read", "unknown")
 
 
 def test_documents_of_the_last_release_show_what_their_messages_say(stored):

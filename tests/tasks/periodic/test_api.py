@@ -394,3 +394,12 @@ def test_schedules_that_are_not_due_cost_an_idle_worker_nothing(app, report, sto
     before = examined()
     stored.insert_many({**model, "_id": f"#task|default|{number}", "name": str(number)} for number in range(count))
     assert examined() == before == (4, 0)
+
+
+def test_the_state_that_is_shown_does_not_depend_on_how_its_note_begins(app, report, stored, cli):
+    app.outbox.schedule_task("a", report.s("a"), every="1h")
+    stored.update_one({"name": "a"}, {"$set": {"error": "broken pipe"}})
+    assert "broken: broken pipe" in cli("schedules", "show", "a")
+    app.outbox.pause_schedule("a", **WHO)
+    shown = cli("schedules", "show", "a")
+    assert ("paused by ann" in shown, shown.count("paused")) == (True, 1)

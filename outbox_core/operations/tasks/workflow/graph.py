@@ -62,6 +62,7 @@ class Item:
     above: Item | None = None
     before: Item | None = None
     stuck: bool = False
+    is_missing: bool = False
     unread: int = 0
     members: dict[Item, Sequence[Item]] = field(default_factory=dict)
     """The steps of each member of a group, or of each call that a task has made, by the step at which it stands."""

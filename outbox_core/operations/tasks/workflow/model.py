@@ -32,9 +32,6 @@ BY_URGENCY = (
 MAX_NODES = 200
 MAX_TURNS = 50
 
-GONE = ("expired or ordinary", "not read")
-"""The notes of a task that has run and whose document was not found, in an exact view and in any other."""
-
 
 def state_label(state: str) -> str:
     """Return a node's state in an operator's words."""
@@ -57,6 +54,8 @@ class Node:
 
     A task's undos follow its calls, in the order in which they run. `undo_of` is the step that each undoes.
     Its links come after those, and its error links last. Their `role` is "link" or "error link".
+
+    A task `is_missing` if it has run and its document was not found. So is a group with members that are NOT_READ.
     """
 
     id: str
@@ -77,6 +76,7 @@ class Node:
     undo_of: str = ""
     role: str = ""
     turn: int = 0
+    is_missing: bool = False
 
     @property
     def on_time(self) -> bool:
@@ -86,7 +86,7 @@ class Node:
     @property
     def label(self) -> str:
         """The state in an operator's words."""
-        return "unknown" if self.state == NOT_STORED and self.note.endswith(GONE) else state_label(self.state)
+        return "unknown" if self.state == NOT_STORED and self.is_missing else state_label(self.state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

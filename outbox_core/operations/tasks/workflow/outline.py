@@ -10,7 +10,6 @@ from outbox_core.common.ids import is_built_in
 from outbox_core.operations.tasks.workflow.graph import ERROR_LINK
 from outbox_core.operations.tasks.workflow.model import (
     BY_URGENCY,
-    GONE,
     NEVER,
     NOT_READ,
     NOT_STORED,
@@ -164,8 +163,8 @@ class _Outline:
             return
         elif not has_called:
             return
-        expired_note, unread_note = GONE
-        gone = expired_note if self._records.exact else unread_note
+        item.is_missing = True
+        gone = "expired or ordinary" if self._records.exact else "not read"
         item.note = "ordinary task" if item.ordinary else gone
 
     def _leave(self, item: Item) -> None:
@@ -235,6 +234,7 @@ class _Outline:
             group.note = f"{counts.total():,} {noun}"
             return
         group.note = ", ".join(f"{count:,} {state_label(state)}" for state, count in group.counts.items())
+        group.is_missing = counts[NOT_READ] > 0
         chord = self._records.chords.get(group.id, {})
         if chord.get("succeeded") or group in self._passed:
             self._blame.pop(group, None)

@@ -137,6 +137,7 @@ def _node(item: Item, links: _Links, earlier: dict[Item, Node], task: StoredTask
         undo_of=item.undo_of,
         role=item.role if item.before else "",
         turn=item.turn,
+        is_missing=item.is_missing,
     )
 
 
