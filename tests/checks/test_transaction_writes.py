@@ -1,6 +1,8 @@
 """Writes that lack their transaction's session, and writes for a call that a transactional batch then fails."""
 
 from contextlib import ExitStack
+from importlib.machinery import ModuleSpec
+from types import FunctionType
 
 import pytest
 from pymongo import InsertOne
@@ -111,6 +113,25 @@ def test_write_without_session_passes_for_deliberate_writes_and_those_of_the_out
     results = [correct.delay(), define_writer(app, WRITES["insert_one"]).delay()]
     app.outbox.run_slice("default")
     assert ([one.state for one in results], rows.count_documents({})) == (["SUCCESS"] * 2, 3)
+
+
+@pytest.mark.parametrize(
+    ("module", "state"),
+    [
+        ("outbox_core.engine.keys.store.renamed", "SUCCESS"),
+        ("outbox_core.engine.mongo.renamed", "SUCCESS"),
+        ("outbox_core.stores.renamed", "SUCCESS"),
+        ("outbox_core.tasks.calls_mongo", "FAILURE"),
+        ("outbox_core.store", "FAILURE"),
+        ("shop.store.orders_mongo", "FAILURE"),
+    ],
+)
+def test_a_write_is_the_stores_by_its_package_and_not_by_its_files_name(make_app, rows, module, state):
+    app = make_app(strict=True)
+    write = FunctionType(WRITES["insert_one"].__code__, {"__name__": module, "__spec__": ModuleSpec(module, None)})
+    result = define_writer(app, write).delay()
+    app.outbox.run_slice("default")
+    assert (result.state, rows.count_documents({})) == (state, int(state == "SUCCESS"))
 
 
 def test_write_without_session_passes_for_commands_and_pipelines_that_read_or_are_deliberate(make_app, rows):

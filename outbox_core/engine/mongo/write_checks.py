@@ -6,6 +6,7 @@ import inspect
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.engine.mongo.internals import Client
 from outbox_core.engine.run.batch_writes import note_batch_write
 from outbox_core.engine.run.replaying import refuse_replayed_write
 from outbox_core.engine.run.running import CheckedTransaction, current_transaction
@@ -15,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _CHANGES_OF_DATA = frozenset({"insert", "update", "delete", "findAndModify", "bulkWrite"})
-_STORES = ("outbox_core.stores.", "outbox_core.engine.mongo.", "outbox_core.engine.store.")
-_HOOKS = frozenset({__name__, "outbox_core.engine.mongo.internals"})
+_STORE_PACKAGES = frozenset({"mongo", "store", "stores"})
+_HOOKS = frozenset({__name__, Client.__module__})
 
 
 def checked_write(client: object, session: object, operation: str, write: Callable[[], Any]) -> Any:  # noqa: ANN401
@@ -42,12 +43,17 @@ def checked_write(client: object, session: object, operation: str, write: Callab
 
 
 def _is_called_by_store() -> bool:
-    """The store writes beside a transaction on purpose. Frames of other packages are skipped, as tracers add some."""
+    """Return whether the caller is in a package of the store, which writes beside a transaction on purpose.
+
+    `make lint` checks which packages may import the driver, and the engine's floors. The stack is read only for a write
+    that lacks its session, so other commands cost nothing. Frames of other libraries are skipped, as tracers add some.
+    """
     frame = inspect.currentframe()
     while frame is not None:
         module = frame.f_globals.get("__name__", "")
         if module.startswith("outbox_core.") and module not in _HOOKS:
-            return bool(module.startswith(_STORES) or module.endswith("_mongo"))
+            packages = frame.f_globals["__spec__"].parent.split(".")
+            return not _STORE_PACKAGES.isdisjoint(packages)
         frame = frame.f_back
     return False
 
