@@ -6,6 +6,7 @@ import gc
 import os
 import shutil
 import uuid
+from contextlib import closing
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
@@ -33,6 +34,7 @@ from tests.harness.on_mongo import (
     acknowledge_before_the_journal,
     mongo_databases,
 )
+from tests.harness.prepared import PreparedDatabases
 from tests.harness.twin import TwinHarness
 from tests.tiers import SOAK, needs_server
 
@@ -165,6 +167,13 @@ def database_name() -> str:
 def harness_databases(mongo_server: EmbeddedMongo) -> Iterator[MongoDatabases]:
     """The database that the harness empties for each test: its schema costs a second, once."""
     yield from mongo_databases(mongo_server.url, f"harness_{uuid.uuid4().hex}")
+
+
+@pytest.fixture(scope="session")
+def prepared_databases(mongo_server: EmbeddedMongo) -> Iterator[PreparedDatabases]:
+    """The databases that `deploy` reuses."""
+    with closing(PreparedDatabases(mongo_server.url)) as databases:
+        yield databases
 
 
 @pytest.fixture

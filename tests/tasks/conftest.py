@@ -17,6 +17,9 @@ from tests.harness.apps import installed
 from tests.tasks.deployment import deployment, published
 from tests.tasks.flows import Flows
 
+_WITHOUT_SCHEMA = {"test_sender_imports.py", "test_unique.py", "test_upgrading.py"}
+"""The files in which `deploy` gives a new database, because they test what happens before the schema is complete."""
+
 
 def _named(function):
     """Celery cannot make a task of a function called <lambda>."""
@@ -36,10 +39,16 @@ def app(app_settings):
 
 
 @pytest.fixture
-def deploy(tmp_path, mongo_server):
-    """Prepare a broker and an application for real workers."""
+def deploy(request, tmp_path, mongo_server, prepared_databases):
+    """Prepare a broker, an empty database and an application for real workers."""
+
+    def prepare(server=mongo_server, **options):
+        is_reused = server is mongo_server and request.path.name not in _WITHOUT_SCHEMA
+        prepared = prepared_databases if is_reused else None
+        return stack.enter_context(deployment(tmp_path, server, prepared=prepared, **options))
+
     with ExitStack() as stack:
-        yield lambda server=mongo_server, **options: stack.enter_context(deployment(tmp_path, server, **options))
+        yield prepare
 
 
 @pytest.fixture

@@ -25,14 +25,20 @@ from tests.tasks.shop import build
 
 
 class Deployment:
-    def __init__(self, folder, stack, mongo_url, *, rabbit=False, postgres_url=None, url_options="", **conf):
+    """Its database is new and has no schema, unless `prepared` gives the `PreparedDatabases` to borrow one from."""
+
+    def __init__(
+        self, folder, stack, mongo_url, *, prepared=None, rabbit=False, postgres_url=None, url_options="", **conf
+    ):
         self.folder = folder
         self.fresh = False
         """Whether Celery starts in a new interpreter, instead of being forked from one that has its imports."""
         self._stack = stack
         self.redis = stack.enter_context(EmbeddedRedis(folder / "redis"))
-        self.database = stack.enter_context(MongoClient(mongo_url))[f"test_{uuid.uuid4().hex}"]
-        stack.callback(self.database.client.drop_database, self.database)
+        name = stack.enter_context(prepared.borrowed()) if prepared else f"test_{uuid.uuid4().hex}"
+        self.database = stack.enter_context(MongoClient(mongo_url))[name]
+        if not prepared:
+            stack.callback(self.database.client.drop_database, self.database)
         self.supervisor = stack.enter_context(Supervisor())
         stack.callback(self.supervisor.kill_all)
         if url_options:
