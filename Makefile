@@ -59,12 +59,19 @@ test: $(READY) servers postgres
 	@$(MAKE) --no-print-directory --jobs=2 --keep-going --assume-old=servers --assume-old=postgres lint stage-quick
 
 # The release check. A stage that fails does not stop the others, and `make stage-NAME test-guarantees` repeats it.
-STAGES := quick stores simulation processes alone
+# A stage that mostly waits runs beside one that computes. The output of the LOGGED one is shown when both have ended.
 REPORTS := .test-reports
+STAGE_OPTIONS := --no-print-directory --keep-going --assume-old=servers --assume-old=postgres
 
-test-long: lint
+test-long: lint servers postgres
 	rm -rf $(REPORTS)
-	-$(MAKE) --keep-going --jobs=1 $(STAGES:%=stage-%)
+	mkdir $(REPORTS)
+	-$(MAKE) $(STAGE_OPTIONS) stage-quick
+	-$(MAKE) $(STAGE_OPTIONS) --jobs=2 stage-stores stage-waiting LOGGED=waiting
+	-cat $(REPORTS)/waiting.log
+	-$(MAKE) $(STAGE_OPTIONS) --jobs=2 stage-processes stage-simulation LOGGED=simulation
+	-cat $(REPORTS)/simulation.log
+	-$(MAKE) $(STAGE_OPTIONS) stage-alone
 	$(MAKE) test-guarantees
 
 # Fails unless every stage has passed, and every guarantee has a passing test.
@@ -73,20 +80,25 @@ test-guarantees: $(READY)
 
 # The numbers of pytest processes suit two cores. Tests of real workers spend most of their time waiting.
 TEST_PROCESSES ?= 3
-stage-simulation: TEST_PROCESSES = 2
+stage-simulation stage-waiting: TEST_PROCESSES = 2
 stage-processes: TEST_PROCESSES = 4
 stage-alone stage-soak: override TEST_PROCESSES = 0
+
+# Tests of real workers assert on deadlines, so the stages that compute beside them have a lower priority.
+stage-stores stage-simulation: PRIORITY = nice -n 5
 
 # The next free process takes the next file. In the short stage, it saves more time to collect each file only once.
 DISTRIBUTION = --dist loadfile --no-loadscope-reorder
 stage-quick: DISTRIBUTION = -p tests.split
+# A file of this stage can wait for over ten minutes, so the next free process takes the next case.
+stage-waiting: DISTRIBUTION = --dist load --maxschedchunk=1
 
-# Seeds are fixed, and each file runs in order in one process. The report has the commit and each test's duration.
+# Seeds are fixed, and the tests of a file start in order. The report has the commit and each test's duration.
 stage-%: $(READY) servers postgres
 	@rm -f $(REPORTS)/$*.*
-	PYTHONHASHSEED=0 $(BIN)/pytest --stage=$* --junitxml=$(REPORTS)/$*.xml -n $(TEST_PROCESSES) \
+	PYTHONHASHSEED=0 $(PRIORITY) $(BIN)/pytest --stage=$* --junitxml=$(REPORTS)/$*.xml -n $(TEST_PROCESSES) \
 		$(DISTRIBUTION) --randomly-seed=0 --randomly-dont-reorganize \
-		-o junit_suite_name=$$(git describe --always --dirty)
+		-o junit_suite_name=$$(git describe --always --dirty) $(if $(filter $*,$(LOGGED)),> $(REPORTS)/$*.log 2>&1)
 
 # Random inputs, exhaustive and timing tests, one at a time, for MINUTES. Each round has a new seed.
 # SEED=7 runs the round of that seed up to its first failure, however long that takes, and TESTS=path selects tests.

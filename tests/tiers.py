@@ -15,10 +15,7 @@ SOAK = "OUTBOX_TEST_SOAK_SEED" in os.environ
 
 SEED = int(os.environ.get("OUTBOX_TEST_SOAK_SEED", "0"))
 
-RELEASE_STAGES = ("quick", "stores", "simulation", "processes", "alone")
-
-_LONGEST_FILES = {"test_silent_broker.py", "test_silent_rabbitmq.py", "test_silent_sending.py"}
-"""These wait for over ten minutes each. They start first, so that their stage does not end with them alone."""
+RELEASE_STAGES = ("quick", "stores", "waiting", "processes", "simulation", "alone")
 
 _SIMULATION_FOLDERS = {"simulation", "fuzz"}
 _PROCESS_FOLDERS = {"acceptance", "benchmarks", "deploy", "dev", "django", "parity"}
@@ -53,7 +50,6 @@ def _is_variant(item):
 
 def stage_of(item):
     markers = {marker.name for marker in item.iter_markers()}
-    folder = item.path.parent.name
     if "soak" in markers or ("soak_variants" in markers and _is_variant(item)):
         return "soak"
     if "alone" in markers:
@@ -61,6 +57,13 @@ def stage_of(item):
     is_long = "long" in markers or ("long_variants" in markers and _is_variant(item))
     if not is_long and ("quick" in markers or not needs_server(item)):
         return "quick"
+    return _long_stage_of(item)
+
+
+def _long_stage_of(item):
+    folder = item.path.parent.name
+    if item.path.name.startswith("test_silent_"):
+        return "waiting"
     if folder in _SIMULATION_FOLDERS:
         return "simulation"
     if folder in _PROCESS_FOLDERS or _PROCESS_FIXTURES.intersection(item.fixturenames):
@@ -87,8 +90,6 @@ def pytest_collection_modifyitems(config, items):
         selected = {item: None for item in items if _is_selected(item, stage)}
         config.hook.pytest_deselected(items=[item for item in items if item not in selected])
         items[:] = selected
-    if stage == "processes":
-        items.sort(key=lambda item: item.path.name not in _LONGEST_FILES)
     if stage == "release":  # A run that stops at its first failure then often starts no server.
         items.sort(key=needs_server)
     if SOAK:  # A short run then samples every kind of test.

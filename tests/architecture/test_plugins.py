@@ -1,6 +1,7 @@
 """The test suite's own checks: stages, split runs, leaks, and guarantees without a passing test."""
 
 import os
+import re
 import subprocess
 import sys
 from xml.etree import ElementTree as ET
@@ -9,6 +10,7 @@ import pytest
 
 from tests.acceptance.stack import ROOT
 from tests.promises import problems
+from tests.tiers import RELEASE_STAGES
 
 pytestmark = pytest.mark.long
 
@@ -126,6 +128,18 @@ def passed_in(report):
 def test_only_the_first_case_of_a_test_with_long_variants_is_quick(tmp_path):
     assert passed_in(run_stage(tmp_path, VARIANTS, "quick")) == ["test_it.test_cases[1]"]
     assert passed_in(run_stage(tmp_path, VARIANTS, "stores")) == ["test_it.test_cases[2]", "test_it.test_cases[3]"]
+
+
+def test_the_long_tests_of_silent_servers_are_in_the_stage_waiting(tmp_path):
+    (tmp_path / "test_silent_server.py").write_text(VARIANTS)
+    assert passed_in(run_stage(tmp_path, "", "waiting")) == [f"test_silent_server.test_cases[{n}]" for n in (2, 3)]
+    assert passed_in(run_stage(tmp_path, "", "stores")) == []
+
+
+def test_the_release_check_runs_each_stage_once():
+    dry_run = ["make", "--dry-run", "test-long"]
+    commands = subprocess.check_output(dry_run, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
+    assert sorted(re.findall(r"--stage=(\w+)", commands)) == sorted(RELEASE_STAGES)
 
 
 @pytest.mark.parametrize("processes", [0, 3])
