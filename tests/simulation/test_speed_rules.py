@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from outbox_core.engine.dispatch.claimer import Claimer
+from outbox_core.engine.limits.choice import choose
 from outbox_core.engine.model.effect import DueEffect
 from tests.simulation.test_workers import interleave
 from tests.simulation.workers.loads import Calls, Figures, Load
@@ -18,11 +19,12 @@ from tests.tiers import seeds
 
 pytestmark = [pytest.mark.promise("E51"), pytest.mark.timeout(900)]
 
+CLAIMING = "outbox_core.engine.limits.claiming."
 DISPATCH = "outbox_core.engine.dispatch."
 DRAINING = "outbox_core.worker.draining."
 SETTLE = "outbox_core.engine.settle."
 TIMINGS = "outbox_core.engine.run.timings."
-MEAN, LONGEST, COMMANDS, ANNOUNCEMENTS, WAKEUPS, POLLS = Figures._fields
+MEAN, LONGEST, COMMANDS, ANNOUNCEMENTS, WAKEUPS, POLLS, CONSIDERED = Figures._fields
 LEAST_LOSS = 1.1
 """Without its rule, a figure is at least this multiple of what it is with the rule."""
 
@@ -61,6 +63,12 @@ def every_member(peers, topic):
     return peers.members(topic)
 
 
+def without_spares(calls, wanted):
+    return choose(calls, wanted)._replace(spares=[])
+
+
+PER_KEY = ("per_key", True)
+HOURLY_PER_KEY = (("rate_limit", "1/h"), PER_KEY)
 LOST = Chances(lost_announcement=1)
 SINGLE_CALLS = load(Calls(5, per_second=3), round_trip_ms=20)
 STEADY = load(Calls(100, 0.005, per_second=200), workers=4, processes=16)
@@ -185,6 +193,37 @@ RULES = {
     "refused-gap": Rule(TIMINGS + "REFUSED_GAP_S", 0, load(Calls(20, kind="rate"), workers=4), COMMANDS),
     "batch-gap": Rule(TIMINGS + "NEW_CALLS_GAP_S", 0.001, load(Calls(60, per_second=50, kind="batch")), COMMANDS),
     "stored-as-claimed": Rule(DISPATCH + "claimer.Claimer.take_room", returning(0), CHAINS, MEAN),
+    # Limits
+    "read-ahead": Rule(
+        CLAIMING + "admission._MAX_READ_AHEAD",
+        0,
+        load(Calls(150, 0.05, limit=(("concurrency", 8),)), round_trip_ms=10),
+        LONGEST,
+    ),
+    "spare-calls": Rule(
+        CLAIMING + "attempt.choose",
+        without_spares,
+        load(Calls(120, 0.1, limit=(("concurrency", 100),)), workers=4, processes=2, round_trip_ms=30),
+        MEAN,
+    ),
+    "few-beside-lines": Rule(
+        CLAIMING + "admission._FIRST_BESIDE_LINES",
+        math.inf,
+        load(Calls(300, 0.05, limit=(("concurrency", 4), PER_KEY), keys=3), processes=16, round_trip_ms=10),
+        CONSIDERED,
+    ),
+    "line-being-filled": Rule(
+        CLAIMING + "parking.Parking._is_being_filled",
+        returning(False),
+        load(Calls(60, 0.02, per_second=30, limit=HOURLY_PER_KEY, keys=60, backlog=1900), round_trip_ms=20),
+        MEAN,
+    ),
+    "bulk-gap": Rule(
+        "outbox_core.engine.limits.backlogs.BulkPacing.note",
+        returning(),
+        load(Calls(1500, limit=HOURLY_PER_KEY, keys=150), Calls(40, per_second=10), round_trip_ms=4, parking_ms=1),
+        MEAN,
+    ),
     # Events
     "call-in-drain": Rule(DRAINING + "direct.launch_in_drain", returning(), EVENTS, MEAN),
     "grouped-drains": Rule("outbox_core.engine.dispatch.pacing.Spacing.wait", returning(), MANY_EVENTS, COMMANDS),

@@ -82,7 +82,6 @@ class AdmittedClaims:
             wanted,
             suspects=not self._held.has_suspect(),
             paused=self._paused(admission, left_out),
-            if_refused=turn.has_only_freed_permits,
             known=known,
         )
         self._limited_tenants[unparked_queue(turn.queue)] = set(admitted.known or ())

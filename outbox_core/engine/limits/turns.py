@@ -61,8 +61,6 @@ class QueueLimit:
         stored = survey.limiters[self.key]
         rows = survey.permitted
         self._ended = [permit for permit in stored.permits if permit.has_ended(rows.get(permit.effect_id), stored.now)]
-        self.was_full = 0 < (quota.concurrency or 0) <= len(stored.permits)
-        """Whether the concurrency was used up, counting the permits that have ended but are still stored."""
         self.was_asked = False
         """Whether this claim has requested permits."""
         self.is_held_for_all = survey.controls.hold(quota).until > stored.now
@@ -86,11 +84,6 @@ class QueueLimit:
         """Note the state of the limiter after this claim's request for permits."""
         self.was_asked = True
         self.note(limiter)
-
-    @property
-    def may_have_refused(self) -> bool:
-        """Whether an earlier claim may have been refused: the concurrency was used up, or another queue waits."""
-        return self.was_full or self.limiter.first_other(self.queue) is not None
 
     @property
     def is_open(self) -> bool:

@@ -1,5 +1,6 @@
 """Calls that wait for a full key are parked, and start from their line in order."""
 
+import math
 from datetime import timedelta
 from functools import partial
 
@@ -61,7 +62,7 @@ def test_other_keys_pass_a_backlog_that_is_not_parked_yet(hourly):
     hourly.put("fetch", 100, hosts="busy")
     others = hourly.put("fetch", hosts="a") + hourly.put("fetch", hosts="z")
     hourly.put("fetch", 100, hosts="busy")
-    hourly.runtime.backlogs[hourly.queue("fetch")].bulk_at = float("inf")
+    hourly.runtime.backlogs[hourly.queue("fetch")].bulk.note(0, math.inf, is_busy=True)
     assert sorted(hourly.run("fetch", 2) + hourly.run("fetch", 2)) == others
     assert len(hourly.parked()) < 200
 

@@ -11,6 +11,8 @@ from celery import chain, chord, group
 
 from outbox_core import Batch, Limit
 from outbox_core.engine.dispatch.wakeups import Wakeups
+from outbox_core.engine.limits.claiming.reading import Reading
+from outbox_core.engine.limits.store.lines_mongo import MongoLines
 from outbox_core.engine.store.polling import Polling
 from tests.simulation.workers.server import Chances, Stream
 from tests.simulation.workers.simulation import simulated
@@ -51,6 +53,8 @@ class Figures(NamedTuple):
     wakeups: int
     polls: int
     """A poll reads several collections, so it costs the server more than most commands."""
+    considered: int
+    """How often a claim under limits has read a call with its limiters."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +66,8 @@ class Load:
     processes: int = 4
     round_trip_ms: int = 0
     idle_s: float = 0
+    parking_ms: float = 0
+    """The server's time for each call that is parked. Other commands take one round trip, whatever their size."""
     chances: Chances = field(default_factory=Chances)
 
     def measure(self, seed=0):
@@ -72,11 +78,18 @@ class Load:
             changes.append(change := try_next(stream))
             return change
 
+        def park(lines, queue, calls, *args, original=MongoLines.park):
+            if self.parking_ms:
+                simulation.scheduler.sleep(sum(map(len, calls.values())) * self.parking_ms / 1000)
+            original(lines, queue, calls, *args)
+
         with (
             simulated(seed, self.chances) as simulation,
             patch.object(Stream, "try_next", read),
+            patch.object(MongoLines, "park", park),
             patch.object(Wakeups, "send", autospec=True, side_effect=Wakeups.send) as send,
             patch.object(Polling, "poll", autospec=True, side_effect=Polling.poll) as poll,
+            patch.object(Reading, "_candidate", autospec=True, side_effect=Reading._candidate) as candidate,
             # A real process estimates the server's time. With the stand-in, it would send a command each time.
             simulation.estimating_time(),
         ):
@@ -105,6 +118,7 @@ class Load:
                 sum(map(bool, changes)),
                 send.call_count,
                 poll.call_count,
+                candidate.call_count,
             )
 
 

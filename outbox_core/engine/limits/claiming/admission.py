@@ -128,23 +128,17 @@ class Admission:
         *,
         suspects: bool = True,
         paused: Collection[str] | None = None,
-        if_refused: bool = False,
         known: Collection[str] | None = None,
     ) -> Admitted:
         """Claim up to `wanted` effects or batches. A full limit usually costs no write.
 
         - Without `suspects`, it skips the effects that may be killing their workers.
-        - With `if_refused`, it claims only if the concurrency may have refused an earlier claim.
         - If it chooses the tenants, `paused` gives the paused ones, and `known` those that are known to have due
           effects. Each saves a read.
         """
-        rules = self._rules
-        if_refused = if_refused and len(rules.quotas) == 1 and rules.is_plain
         wanted = min(wanted, _MAX_STARTS)
         reading = self._read(tenant_ids, wanted, sorted(known or ()))
         served_ids = list(tenant_ids if self.scope is ClaimScope.GIVEN_TENANTS else tenant_ids[:1])
-        if if_refused:
-            served_ids = [one for one in served_ids if any(limit.may_have_refused for limit in reading.common_to(one))]
         attempt = ClaimAttempt(self.store, self._runtime, reading, served_ids)
         if paused is None:
             paused = self.read_paused_tenants() if attempt.meets_other_tenants else ()

@@ -95,7 +95,8 @@ class ClaimAttempt:
         claim = self._claim_chosen(wanted)
         self._leave_waiting(paused, finder.filling_s)
         self._pace_search(began_at)
-        self._backlog.has_concurrency |= any(limit.quota.concurrency for limit in self._limits)
+        limits = list(self._reading.limits.values())
+        self._backlog.has_concurrency |= any(limit.quota.concurrency for limit in limits)
         unread_ids = self._open_ids[wanted:]
         again = [one for one in self._open_ids if one in unread_ids or self._may_succeed(one, claim)]
         return Admitted(
@@ -103,14 +104,9 @@ class ClaimAttempt:
             again=again,
             has_hidden_calls=self._has_hidden_calls,
             waits=self._waits,
-            limits=self._limits,
+            limits=limits,
             known=finder.known,
         )
-
-    @property
-    def _limits(self) -> list[QueueLimit]:
-        skipped = {limit for limit in self._reading.common if limit.tenant_id not in self._tenant_ids}
-        return [limit for limit in self._reading.limits.values() if limit not in skipped]
 
     def _stands_for(self, tenant_id: str, owner_id: str) -> bool:
         """Return whether one of the claim's tenants stands for the tenant that owns a call."""
@@ -284,9 +280,8 @@ class ClaimAttempt:
         reading = self._reading
         common = [limit for limit in reading.common if limit.tenant_id in self._open_ids or not limit.quota.per_tenant]
         considered = {limit for call in reading.calls.values() for limit in call.limits}
-        limits = self._limits
-        freed = [one for one in limits if one not in reading.common and one not in considered]
-        unneeded = [one for one in (*common, *freed) if one in limits and one.is_open and one not in needed]
+        freed = [one for one in reading.limits.values() if one not in reading.common and one not in considered]
+        unneeded = [one for one in (*common, *freed) if one.is_open and one not in needed]
         turns = reserved_turns(waiting, unneeded)
         tickets = new_tickets(waiting, self._started)
         if turns or tickets:
