@@ -35,7 +35,7 @@ class StalePages:
 
     def check(self, store: LimitAdmin, in_code: Iterable[Quota]) -> Iterator[Finding]:
         """Yield the findings of the next pages. A page with any is read again next time, so that its alarm lasts."""
-        for quota in {quota for quota in in_code if quota.is_divided} - self._finished:
+        for quota in dict.fromkeys(one for one in in_code if one.is_divided and one not in self._finished):
             after = self._after.get(quota.key, "")
             size = _LATER_PAGE if after else _FIRST_PAGE
             page = store.overrides_below(quota.key, after, size)
