@@ -6,16 +6,17 @@ effect, which means that it stores the outcome. Every write after a claim has th
 is the *fence*: once an effect has been reclaimed, the writes of its former worker no longer change it.
 
 An effect is either a call of a Celery task, or a *launch*, which gives an event to a subscriber. A *bot* is a plain
-function that subscribes, and the field `bot_id` has the name of a task or of a bot. Settings such as EFFECT_LEASE have
-their defaults in `common/limits.py`. In a Celery worker, `worker/celery/feeder.py` implements the engine's `Pool`.
+function that subscribes, and the field `bot_id` has the name of a task or of a bot. The defaults of settings such as
+OUTBOX_EFFECT_LEASE are in `common/limits.py`. In a Celery worker, `worker/celery/feeder.py` implements the `Pool`.
 
 The engine has four floors. A file may import from its own floor and from those below it, and its innermost folder says
-which floor it is on. `make lint` checks that, and `tests/architecture/structure.py` lists the four exceptions.
+which floor it is on. `make lint` checks that, and `tests/architecture/structure.py` lists the four exceptions. Every
+floor may also import `common/`, `errors.py`, `settings.py` and `telemetry/`.
 
 - Dispatch, at the top: `dispatch/`.
 - Work: `run/`, `settle/`, `limits/claiming/`, and the files beside this one.
-- Store: `mongo/`, and every folder named `store/`. There, `*_codec.py` has the stored form, and `*_mongo.py` commands.
-- Model, which does no I/O itself: `model/`, `limits/`, `keys/`, `pauses/` and `workflows/`.
+- Store, which alone may import PyMongo: `mongo/`, and every folder named `store/`. `*_codec.py` has the stored form.
+- Model, which uses only the stores that it is given: `model/`, `limits/`, `keys/`, `pauses/` and `workflows/`.
 
 `tests/engine/test_alone.py` shows all of this in one page. Then follow one call through these files:
 

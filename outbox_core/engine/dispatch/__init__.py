@@ -4,7 +4,7 @@ A first reading needs only the path of a plain task. `dispatcher.py` connects th
 from `run/loop.py`. `poller.py` finds due effects every second, and `listener.py` reports them to `claimer.py` in the
 messages of `messages.py`. The claimer asks `planner.py` what to claim, which depends on what is due (`due.py`) and on
 the free processes (`capacity.py`). It gives the claimed effects to the pool (`run/pool.py`). The path continues in
-`engine/run/jobs.py` and `engine/settle/`.
+`run/jobs.py` and `settle/`.
 
 These files only make work start sooner or save commands, and can be skipped:
 

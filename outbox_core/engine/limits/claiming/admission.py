@@ -1,8 +1,8 @@
 """Claim from a stored queue within its concurrency and rate limits. Such a claim is called an admission.
 
 Suppose that the task `ask` has two limits: "model" allows ten runs at once, and "users" one start an hour for each
-user. That makes one limiter, or document, for "model", and one for each user. Ann has had her start, so her key is
-full. A call of Ann's is due, and then one of Bob's. The claim sends these commands:
+user. "model" is a *whole* limit, because all calls share its limiter, or document. "users" has a limiter for each key.
+Ann has had her start, so her key is full. Her next call is due, and then one of Bob's. The claim sends these commands:
 
 1. Read the limiter of "model", which every call needs, together with some due calls. See `Admission._read`.
 2. Read the limiters of those calls' keys, Ann's and Bob's. Without a command, choose the calls that all their limiters
@@ -10,13 +10,13 @@ full. A call of Ann's is due, and then one of Bob's. The claim sends these comma
 3. Take a permit from "model" for Bob's call.
 4. Take one from Bob's limiter. If another worker had filled it meanwhile, the first permit would be given back.
 5. Claim Bob's call.
-6. Write a line for Ann's key, which says when it will have room again.
+6. Create a *line* for Ann's key. That is a waiting list, whose document says when the key will have room again.
 7. Park Ann's call in that line, where it hides no other user's call. It holds no permit of "model" while it waits.
 8. Read Ann's limiter again, because an operator could have raised her limit before the line existed.
 
 The result has Bob's claim, and says when to claim again. If "model" were full too, steps 3 to 5 would be left out.
-Bob's call would stay in the queue, because only a full key parks a call, and the end of a run would lead to the next
-claim. `attempt.py` has steps 2 to 8, and `parking.py` decides which calls are parked.
+Bob's call would stay in the queue, because a whole limit parks no call, and the end of a run would lead to the next
+claim. `attempt.py` has steps 2 to 8, and `parking.py` decides which calls of a full key or tenant are parked.
 
 A worker that dies after step 3 or 4 leaves permits without a claim, and these expire after RESERVED_FOR. If steps 6
 to 8 are lost, the next claim repeats them.
@@ -58,7 +58,8 @@ _SPARES_PER_LINE = 2
 def is_closed(runtime: EngineRuntime, queue: str, tenant_id: str) -> bool:
     """Return whether this process knows, without a read, that a tenant's effects in a stored queue cannot start soon.
 
-    The cause is a whole limit's hold or rate, a batch that waits, or a missing task. `tenant_id` may be WHOLE_QUEUE.
+    The cause is a whole limit that is held or has used its rate, a batch that waits, or a missing task. `tenant_id` may
+    be WHOLE_QUEUE.
     """
     queue = runtime.named_queue(queue)
     quotas = runtime.quotas(limiter_key(queue))
@@ -130,7 +131,7 @@ class Admission:
         paused: Collection[str] | None = None,
         known: Collection[str] | None = None,
     ) -> Admitted:
-        """Claim up to `wanted` effects or batches. A full limit usually costs no write.
+        """Claim up to `wanted` effects or batches. A full limit is not asked for a permit.
 
         - Without `suspects`, it skips the effects that may be killing their workers.
         - If it chooses the tenants, `paused` gives the paused ones, and `known` those that are known to have due

@@ -127,7 +127,8 @@ class ClaimAttempt:
         waits_long = any(limit.quota.is_divided and limit.wait_s > LONG_WAIT_S for limit in closed)
         parks = waits_long and self._rules.may_park
         reserves = any(limit.reserve_until() for limit in closed)
-        return parks or reserves or len(self._rules.own) > 1
+        may_wait_for_other_limit = len(self._rules.own) > 1
+        return parks or reserves or may_wait_for_other_limit
 
     def _find(self, finder: Finder, wanted: int) -> list[Candidate]:
         """Return the first calls within the scope and, if full keys refuse too many of them, calls of other keys."""
@@ -250,7 +251,7 @@ class ClaimAttempt:
         staying = parking.add(waiting)
         self._try(partial(self._reserve, waiting), "reserve their turns")
         self._try(partial(self._park, parking, paused), "be parked")
-        self._try(self._exempt_lacking, "get their keys and costs")
+        self._try(self._move_calls_without_charges, "get their keys and costs")
         note_waits(self._runtime, reading)
         waiting_ids = list(filter(self._may_have_more, self._tenant_ids))
         self._waits += waits_of(reading, waiting_ids, staying, parking.wake_times, filling_s)
@@ -303,7 +304,7 @@ class ClaimAttempt:
         has_unparked = parking.unpark_obstacles(paused)
         self._has_hidden_calls |= has_unparked or parking.has_uncovered_calls
 
-    def _exempt_lacking(self) -> None:
+    def _move_calls_without_charges(self) -> None:
         """Move the calls that lack a key or a cost to their task's left queue, where a worker computes these.
 
         In the shared queue, a backlog of them would be ahead of all newer calls of other tasks.
