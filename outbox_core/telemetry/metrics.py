@@ -7,12 +7,13 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from outbox_core.common.payload import is_number
-from outbox_core.telemetry.meters import Failure, Raised
+from outbox_core.common.pickles import with_newer_fields
 from outbox_core.telemetry.task_runs import TaskMetrics
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from outbox_core.telemetry.meters import Failure, Raised, Target
     from outbox_core.telemetry.task_runs import RecentRuns, Runs, Series, TaskCounts
 
 
@@ -110,11 +111,16 @@ CONSUMER_FIGURES = frozenset(
 """The fields to which the database of the consumers contributes."""
 
 
+@with_newer_fields
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ActiveAlarm(Raised):
-    """An active alarm condition. `since` is None if the stored value is invalid."""
+class ActiveAlarm:
+    """An alarm condition that was `Raised` and is active. `since` is None if the stored value is invalid."""
 
+    alarm: str
+    subject: str
+    text: str
     since: datetime | None
+    target: Target | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from outbox_core.common.ids import ALL_TENANTS, as_id, is_built_in, is_id, join_key, require_id, task_bot_id
+from outbox_core.common.pickles import with_newer_fields
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -153,6 +154,7 @@ def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
     return Scope(PauseKind.BOT, "" if tenant_id is None else require_id(as_id(tenant_id), "tenant"), bot_id)
 
 
+@with_newer_fields
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
     """An active pause, with its start time, operator and reason. If it has an `until`, workers lift it at that time.

@@ -70,7 +70,8 @@ class MongoTenantData:
             {"state": {"$nin": [state.value for state in UNFINISHED]}},
             {"bot_id": {"$regex": OWN_TASKS.pattern}},
         ]
-        alarm_fields = ("subject", "text", "target.id", "target.tenant_id")
+        by_text = [{field: {"$regex": naming(tenant_id)}} for field in ("subject", "text")]
+        by_target = [{"target.tenant_id": tenant_id}, {"target.id": {"$regex": of_tenant(tenant_id)}}]
         return {
             **dict.fromkeys([*_SOURCES, *_OWN, "pauses"], own),
             **{name: {"_id": tenant_id} for name in (*_COUNTERS, "tenant_slots")},
@@ -79,7 +80,7 @@ class MongoTenantData:
             EFFECTS: {**keys, "$or": has_ended, "$nor": [_STILL_FORGETTING]},
             "schedules": {"$or": [own, {"tenant_id": TASKS, "tenant": tenant_id}]},
             RESULTS: {"$or": [own, {"run": {"$regex": of_tenant(tenant_id)}}]},
-            "alarms": {"$or": [{field: {"$regex": naming(tenant_id)}} for field in alarm_fields]},
+            "alarms": {"$or": [*by_text, *by_target]},
         }
 
     def unfinished(self) -> int:

@@ -81,6 +81,9 @@ _STORED_MODULES = {
 _NEWER_FLAGS = {"outbox_core.engine.limits.quotas": "per_key"}
 """They also depend on its attributes. Release 0.6.0 lacked this one, so it counts only if it is set."""
 
+_DERIVED = {"outbox_core.engine.model.effect": "has_followers", "outbox_core.engine.pauses.scopes": "is_automatic"}
+"""Release 0.7.0 lacked these attributes, and they are set on stored objects too, so they never count."""
+
 
 class Fingerprint:
     """A snapshot of a value. An object whose content cannot be read matches only itself."""
@@ -164,6 +167,8 @@ class _Reader:
         module = type(value).__module__
         if module in _NEWER_FLAGS and not fields.get(_NEWER_FLAGS[module]):
             fields.pop(_NEWER_FLAGS[module], None)
+        if module in _DERIVED:
+            fields.pop(_DERIVED[module], None)
         key, fields = self._as_record(value, fields)
         content = self.read(fields, depth, objects - 1) if key is None else self._record(value, key, fields, depth)
         return f"{_STORED_MODULES.get(module, module)}.{type(value).__qualname__}({content})"

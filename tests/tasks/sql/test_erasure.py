@@ -124,6 +124,16 @@ def test_a_signal_that_could_not_be_relayed_is_erased_with_its_tenant(site, conn
     assert site.holding("task-of-other")
 
 
+def test_erasing_a_tenant_keeps_the_alarm_of_a_task_whose_id_is_its_name(site):
+    for tenant, task_id in (("acme", "42"), ("42", "invoice")):
+        target = Target(TargetKind.TASK, task_id, tenant)
+        site.outbox.runtime.meters.alarm(Alarm.FAILED_CHECK, f"check-of-{tenant}", "it failed", target)
+    site.outbox.flush_meters()
+    site.cli("erase-tenant", "42", *YES)
+    assert site.holding("check-of-42") == {}
+    assert site.holding("check-of-acme")
+
+
 @pytest.mark.parametrize("pages", [0, 3, 12])
 def test_a_tenant_is_erased_even_after_an_interruption(site, pages):
     for tenant, marker in (("acme2", "other-marker"), ("acme", "erased-marker")):

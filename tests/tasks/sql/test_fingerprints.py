@@ -15,8 +15,9 @@ from psycopg.types.json import Jsonb
 from pydantic import BaseModel
 from sqlalchemy.orm import Session
 
-from outbox_core import Batch, Limit
-from outbox_core.engine.model.effect import Attributes
+from outbox_core import Batch, Limit, Pause
+from outbox_core.engine.model.effect import Attributes, StoredCall
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.tasks.sql.fingerprints import Fingerprint
 
 pytestmark = pytest.mark.promise("T04")
@@ -104,7 +105,18 @@ def test_a_lazy_object_is_not_evaluated():
         (Attributes(source="shop", type="order.paid"), "4fe14ae9e906020de29de243fee7c2f1"),
         (Batch(size=2), "89b9b9fc3d06f6729b59ec7e997afe35"),
         (Limit("api", concurrency=2), "746b35652788311c49794b8c14fc208b"),
+        (StoredCall(message=b"", retries=0, revoked=False, has_followers=True), "7987df2b640c0e5ea82fe9e0b0a2adb9"),
+        (
+            Pause(
+                scope=Scope(PauseKind.TENANT, "acme", ""),
+                at=datetime(2027, 1, 1, tzinfo=UTC),
+                by="ada",
+                why="test",
+                is_automatic=True,
+            ),
+            "66203cf84b823be1ead8e343eef1a59c",
+        ),
     ],
 )
-def test_the_outboxs_own_objects_keep_the_digests_that_release_0_6_0_has_stored(value, digest):
+def test_the_outboxs_own_objects_keep_the_digests_that_earlier_releases_have_stored(value, digest):
     assert Fingerprint(value).digest == digest
