@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import fields
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-    from _typeshed import DataclassInstance
 
 _Class = TypeVar("_Class", bound=type)
 
@@ -22,6 +20,6 @@ def with_newer_fields(cls: _Class) -> _Class:
     return cls
 
 
-def _set_state(instance: DataclassInstance, state: Sequence[object]) -> None:
+def _set_state(instance: Any, state: Sequence[object]) -> None:  # noqa: ANN401
     for index, field in enumerate(fields(instance)):
         object.__setattr__(instance, field.name, state[index] if index < len(state) else field.default)

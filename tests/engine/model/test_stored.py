@@ -100,7 +100,7 @@ def test_outside_the_stores_the_document_is_used_only_to_output_all_fields():
     package = Path(outbox_core.__file__).parent
     paths = [path for path in package.rglob("*.py") if ".document" in path.read_text() and reads_document(path)]
     names = {path.relative_to(package).as_posix() for path in paths}
-    folders, suffixes = ("stores/", "engine/store/"), ("_codec.py", "_mongo.py")
+    folders, suffixes = ("stores/", "engine/store/", "engine/mongo/"), ("_codec.py", "_mongo.py")
     users = {name for name in names if not name.startswith(folders) and not name.endswith(suffixes)}
     readers = {"engine/model/stored.py", "engine/model/stored_entries.py"}
     assert users - readers == {"cli/effects.py", "operations/listing.py", "operations/masking.py"}

@@ -244,10 +244,10 @@ def test_chains_and_groups_can_be_called_repeatedly(kit, echo):
 
 
 @pytest.mark.promise("T05")
-def test_a_later_step_of_a_chain_can_be_revoked(outbox, echo, work):
+def test_a_later_step_of_a_chain_can_be_revoked(kit, outbox, echo):
     (echo.s() | echo.s() | echo.s()).delay().parent.revoke()
-    work()
-    assert outbox.tenant("default").effects.counts() == {"done:delivered": 1, "done:revoked": 1}
+    assert [one.bot_id for one in kit.run_to_the_end() if one.delivered] == ["echo", "outbox.end_canvas"]
+    assert outbox.tenant("default").effects.counts() == {"done:delivered": 2, "done:revoked": 1}
 
 
 def test_a_retry_that_does_not_raise_holds_back_the_chain(app, kit, echo):
