@@ -4,6 +4,7 @@ import pytest
 
 from outbox_core.engine.model.causes import UNDOING
 from outbox_core.operations.tasks import terminating
+from tests.harness.workers import report as worker_report
 from tests.operations.test_find_by_tag import DONE, USER, given, inherited
 from tests.operations.test_find_tasks import DAY, OPERATOR, ids, outbox_on, row
 
@@ -53,6 +54,13 @@ def test_a_termination_fails_for_a_run_that_does_not_stop(find, monkeypatch):
     report = find(tags=USER).change("terminate", **OPERATOR)
     assert (report.settled, report.failed, list(report.failures.values())) == (0, 1, ["shop.ship is still unfinished"])
     assert "run the same command again" in report.warnings[0]
+
+
+def test_a_process_without_the_workers_postgres_warns_of_the_calls_there(mongo_harness, find):
+    mongo_harness.store.workers.record(worker_report("shop", postgres="db:5432/shop"))
+    report = find(tags=USER).change("cancel", **OPERATOR)
+    (warning,) = report.warnings
+    assert ("set OUTBOX_POSTGRES_URL" in warning, report.failed) == (True, 0)
 
 
 def test_a_task_that_release_0_6_has_erased_loses_its_tags_and_output(mongo_harness, find):

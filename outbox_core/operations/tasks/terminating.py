@@ -65,13 +65,17 @@ def left_running(reader: TaskReader, scan: TaskScan) -> SettleReport:
 
 
 def await_relay(outbox: OperatorMethods | None) -> SettleReport:
-    """Wait briefly for the calls in PostgreSQL, where no filter finds them. If any remain, that is a failure."""
+    """Wait briefly for the calls in PostgreSQL, where no filter finds them. If any remain, that is a failure.
+
+    A process without the workers' PostgreSQL only warns. A failure would stop scripts although no call waits.
+    """
     if outbox is None:
         return SettleReport()
     workers = current_workers(outbox.store.workers.all())
-    reason = PostgresAccess(outbox.runtime.clock, read_backlog=outbox.relay_backlog).await_relay()
     if any(worker.postgres for worker in workers) and not outbox.settings.postgres_location:
-        reason = "some may be waiting in PostgreSQL, which only the workers use; set OUTBOX_POSTGRES_URL as for them"
+        warning = "any calls in PostgreSQL were not stopped; set OUTBOX_POSTGRES_URL as for the workers"
+        return SettleReport(warnings=(warning,))
+    reason = PostgresAccess(outbox.runtime.clock, read_backlog=outbox.relay_backlog).await_relay()
     if not reason:
         return SettleReport()
     return SettleReport(failed=1, warnings=(f"not all calls with the tag may have been stopped: {reason}",))
