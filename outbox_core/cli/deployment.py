@@ -154,6 +154,8 @@ def _print_extra(extra: dict[str, list[str]]) -> None:
 def restored(*, why: str, by: str, as_json: bool) -> None:
     """Declare that MongoDB was restored from a backup. Run this before starting any worker or application.
 
+    Run it with your app, as in `celery -A APP outbox restored`.
+
     Every unfinished task fails with the error Restored, so that you can retry or cancel it. So does the unfinished work
     for events, if you have any, and consumers reconcile. If interrupted, run it again.
 
