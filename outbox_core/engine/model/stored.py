@@ -580,6 +580,12 @@ class StoredEffect:
         return stored_ids(self.document.get("awaited_groups"))
 
     @property
+    def last_group_size(self) -> int:
+        """The size of the last called group that has returned, if it was read by `WorkflowReads.progress`."""
+        sizes = self.document.get("finished_groups") or [0]
+        return sizes[-1] if type(sizes[-1]) is int else 0
+
+    @property
     def lacks_keys(self) -> bool:
         """Whether it is a call by name that has not been given the keys and tags of its task.
 

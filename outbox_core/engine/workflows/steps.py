@@ -106,8 +106,8 @@ class StoredStep:
     """The ids of a call's tasks, until the call has a value."""
     digests: tuple[str, ...] = ()
     """A hash of the name and arguments of each of a call's tasks, until the call has a value."""
-    is_group: bool = False
-    """Whether a call's signature is a group, until the call has a value. Release 0.7.0 does not store it."""
+    group_size: int = 0
+    """The number of members, if a call's signature is a group. Release 0.7.0 does not store it."""
     arguments: str = ""
     """A hash of the arguments of its function or its signature; see `hash_arguments`."""
     argument_keys: str = ""
@@ -161,7 +161,7 @@ class StoredStep:
 
     def with_call_value(self, value: str) -> StoredStep:
         """Return the step of a call with its result, and without the fields that it needed only while it waited."""
-        return replace(self, value=value, call_id="", children=(), digests=(), is_group=False)
+        return replace(self, value=value, call_id="", children=(), digests=())
 
 
 @dataclass(frozen=True)
@@ -274,6 +274,7 @@ class Recipient:
     queue: str
     open: bool
     """Whether it accepts signals: it is not done, or a replacement will take over its id."""
+    revoked: bool
     received: int
     """Its `Workflow.received`."""
     signals: int

@@ -28,15 +28,15 @@ _KEY_PREFIX = "celery-task-meta-"
 _MAX_EARLIER = 1_000
 _FIELDS = (
     "tenant_id", "event_id", "state", "outcome", "done_at", "not_before", "attempts", "retries", "waits_for",
-    "error_step", "progress", "erased",
+    "error_step", "progress", "erased", "revoked",
 )  # fmt: skip
 
 
 class TaskProgress(NamedTuple):
     """What `outbox.progress` returns. `value` is what the task last passed to `set_progress`, or None.
 
-    `step` is the step in which the task waits, or that has raised its error. While it waits for a called group, `done`
-    of the group's `total` members have ended, with or without success. Otherwise both are 0.
+    `step` is the step in which the task waits, or that has raised its error. `done` of the `total` members of its
+    latest called group have ended, with or without success. Both are 0 for a task that has failed or is cancelled.
     """
 
     state: TaskState
@@ -54,13 +54,21 @@ def task_progress(store: Store, task_id: str, tenant_id: str | None) -> TaskProg
         found = store.workflows.progress(whole.tenant_id, [whole.task_id], _FIELDS) or [whole]
     task = found[0]
     state = _of_replacement(store, task) if task.is_continued else task_state(task, store.maintenance.estimated_now())
+    step = ""
     if state in {TaskState.RETRYING, TaskState.FAILED, TaskState.RAISED}:
-        return TaskProgress(state, task.progress, task.error_step)
-    if state not in {TaskState.SUSPENDED, TaskState.PAUSED}:
-        return TaskProgress(state, task.progress)
-    groups = task.awaited_groups
-    done, total = store.workflows.count_members([(task.tenant_id, groups[-1])])[0] if groups else (0, 0)
-    return TaskProgress(state, task.progress, task.waits_for.partition(":")[2], done, total)
+        step = task.error_step
+    elif state in {TaskState.SUSPENDED, TaskState.PAUSED}:
+        step = task.waits_for.partition(":")[2]
+    if task.is_revoked or state in {TaskState.FAILED, TaskState.RAISED, TaskState.CANCELLED}:
+        return TaskProgress(state, task.progress, step)
+    return TaskProgress(state, task.progress, step, *_members(store, task))
+
+
+def _members(store: Store, task: StoredEffect) -> tuple[int, int]:
+    """Return how many members of the task's latest called group have ended, and how many it has."""
+    if task.awaited_groups:
+        return store.workflows.count_members([(task.tenant_id, task.awaited_groups[-1])])[0]
+    return task.last_group_size, task.last_group_size
 
 
 def _of_replacement(store: Store, task: StoredEffect) -> TaskState:

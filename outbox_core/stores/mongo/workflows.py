@@ -49,10 +49,13 @@ class MongoWorkflows:
     def progress(self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]) -> Sequence[StoredEffect]:
         query = {"event_id": {"$in": list(task_ids)}, "kind": TASK, **_of(tenant_id)}
         steps = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$steps"}, "object"]}, "$steps", {}]}}
-        groups = {"$filter": {"input": steps, "cond": {"$and": ["$$this.v.is_group", {"$not": ["$$this.v.error"]}]}}}
+        is_awaited = {"$and": ["$$this.v.group_size", "$$this.v.call_id", {"$not": ["$$this.v.error"]}]}
+        awaited = {"$filter": {"input": steps, "cond": is_awaited}}
+        finished = {"$filter": {"input": steps, "cond": {"$and": ["$$this.v.group_size", "$$this.v.value"]}}}
         projection = {
             **dict.fromkeys(fields, True),
-            "awaited_groups": {"$map": {"input": groups, "in": "$$this.v.chord_id"}},
+            "awaited_groups": {"$map": {"input": awaited, "in": "$$this.v.chord_id"}},
+            "finished_groups": {"$map": {"input": finished, "in": "$$this.v.group_size"}},
         }
         with translated():
             return list(map(StoredEffect, self._database[EFFECTS].find(query, projection, hint="by_task_id")))

@@ -101,8 +101,9 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     ):
         result = chord(header, body, app=task.app).apply_async()
     children = tuple(dict.fromkeys(_task_ids(result.parent)))
+    size = len(result.parent.results) if is_group else 0
     return replace(
-        step, call_id=call_id, chord_id=result.parent.id, children=children, digests=digests, is_group=is_group
+        step, call_id=call_id, chord_id=result.parent.id, children=children, digests=digests, group_size=size
     )
 
 

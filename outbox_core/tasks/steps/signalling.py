@@ -78,7 +78,7 @@ class SignalMethods(OutboxBase):
         ```
 
         A repeated `signal_id` adds nothing. `tenant` is needed only if several have this task id. Raises
-        EffectNotFoundError for an unknown task, and InvalidInputError for a finished one.
+        EffectNotFoundError for an unknown task, and InvalidInputError for a finished or cancelled one.
 
         Returns True if the task has this signal, and False if a different one with its `signal_id` came first.
         Returns None if that is not known, as for a new signal in a transaction.
@@ -246,7 +246,7 @@ def _find(store: Store, tenant_id: str | None, task_id: str, signal_id: str, wit
     if recipient is None and (merged := followed(store.results, task_id, tenant_id)):
         recipient = store.tenant(merged.tenant_id).effects.recipient(merged.task_id, signal_id=signal_id)
     if recipient is None:
-        raise EffectNotFoundError(f"there is no task {task_id}; a chain's step is stored when the previous one ends")
+        raise EffectNotFoundError(f"there is no task {task_id}, or its chain has not reached it yet")
     return recipient
 
 
@@ -255,6 +255,8 @@ def _require_unfinished(recipient: Recipient) -> None:
         raise InvalidInputError(f"task {recipient.task_id} has finished, so it takes no signals")
     if recipient.state == State.FAILED:
         raise InvalidInputError(f"task {recipient.task_id} has failed; retry it before you send a signal")
+    if recipient.revoked:
+        raise InvalidInputError(f"task {recipient.task_id} has been cancelled, so it takes no signals")
 
 
 def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) -> None:

@@ -81,6 +81,36 @@ def test_it_counts_the_members_of_a_called_group(service, page, build, counts):
     assert read(service) == ("suspended", None, "pages", *counts)
 
 
+def test_the_count_of_a_group_stays_until_the_next_group(service, page):
+    seen = []
+
+    def code(step):
+        for name, size in (("first", 2), ("second", 3)):
+            step.call(name, group(page.si(True) | page.si(False) for _ in range(size)), propagate=False)
+            seen.append(read(service)[3:])
+            step.wait_for(name)
+
+    def read_pages():
+        service.outbox.find_tasks(name="page", state="suspended").signal("read", by="ada", why="a test")
+        service.flows.work()
+
+    service.start(code)
+    assert read(service)[3:] == (0, 2)
+    read_pages()
+    assert (seen, read(service)[2:]) == ([(2, 2)], ("first", 2, 2))
+    service.signal("first")
+    assert read(service)[3:] == (0, 3)
+    read_pages()
+    service.signal("second")
+    assert read(service) == ("succeeded", None, "", 3, 3)
+
+
+def test_cancelled_members_are_not_counted_as_done(service, page):
+    service.start(lambda step: step.call("pages", group(page.s(True), page.s(False))))
+    service.outbox.revoke("one")
+    assert read(service)[3:] == (0, 0)
+
+
 @pytest.mark.parametrize("is_canvas", [False, True])
 def test_it_survives_a_replacement(service, page, is_canvas):
     replacement = page.s(True) | page.si(True) if is_canvas else page.s(True)

@@ -199,6 +199,17 @@ def test_the_task_id_is_enough_unless_several_tenants_have_it(flows):
     assert outbox.tenant("globex").effects.counts() == {"done:delivered": 1}
 
 
+def test_a_revoked_task_refuses_a_new_signal_before_a_worker_has_ended_it(flows):
+    outbox = flows.app.outbox
+    waiting = collector(flows, 2).delay()
+    outbox.signal(waiting.id, "item", signal_id="first")
+    flows.work()
+    outbox.revoke(waiting.id)
+    assert outbox.signal(waiting.id, "item", signal_id="first") is True
+    with pytest.raises(InvalidInputError, match="has been cancelled"):
+        outbox.signal(waiting.id, "item", signal_id="second")
+
+
 def test_bad_signals_are_refused(flows):
     outbox = flows.app.outbox
     finished = flows.value.delay(1)

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.steps import Signal, StoredStep
 
-INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "replacement")
+INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "replacement", "revoked")
 
 
 class StepWrites(EffectCollections):
@@ -114,6 +114,7 @@ class StepWrites(EffectCollections):
             state=stored_text(task, "state"),
             queue=stored_text(task, "queue"),
             open=task.get("state") != State.DONE or StoredEffect(task).is_continued,
+            revoked=StoredEffect(task).is_revoked,
             received=received,
             signals=task["signal_count"],
             size=task["signal_bytes"],
