@@ -20,6 +20,7 @@ nav:
       - how-to/migrate.md
       - how-to/django.md
       - how-to/fastapi.md
+      - how-to/sqlalchemy.md
       - how-to/transactions.md
       - how-to/testing.md
       - how-to/agent-service.md

@@ -16,7 +16,14 @@ from tests.deploy.tagged_runs import WRITING
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
-RELEASES = {"0.1.0": "cca9474", "0.2.0.dev0": "ddef714", "0.4.0": "9405222", "0.5.0": "d658bd7", "0.6.0": "de950d6"}
+RELEASES = {
+    "0.1.0": "cca9474",
+    "0.2.0.dev0": "ddef714",
+    "0.4.0": "9405222",
+    "0.5.0": "d658bd7",
+    "0.6.0": "de950d6",
+    "0.7.0": "1bd8577",
+}
 TENANTS = ("a", "b", "c")
 SENDER = """
 import itertools, pathlib, sys, time
@@ -100,7 +107,8 @@ class Upgrade:
 
 @pytest.mark.promise("O08")
 @pytest.mark.parametrize(
-    ("release", "app"), [("0.6.0", HOSTED), ("0.5.0", HOSTED), pytest.param("0.6.0", "tasks", marks=pytest.mark.soak)]
+    ("release", "app"),
+    [("0.7.0", HOSTED), ("0.6.0", HOSTED), ("0.5.0", HOSTED), pytest.param("0.7.0", "tasks", marks=pytest.mark.soak)],
 )
 def test_a_rolling_upgrade_under_load_commits_every_effect_once(site, release, app):
     upgrade = Upgrade(site, release, app)

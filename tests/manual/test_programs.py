@@ -18,11 +18,12 @@ GRADUAL_MIGRATION = "docs/how-to/migrate.md"
 WITH_OWN_TESTS = {
     ("docs/how-to/flow-control.md", "import_document"),
     ("docs/how-to/django.md", "process_job"),
+    ("docs/how-to/sqlalchemy.md", "run_import"),
     ("examples/translation_service/jobs/tasks.py", "process_job"),
     ("docs/how-to/agent-service.md", "run_agent"),
     ("examples/agent_service/agent.py", "run_agent"),
 }
-"""The examples' own tests use `with_faults`. test_whole_service.py and test_example_agent_service.py run them."""
+"""The examples' own tests use `with_faults`. Other files in this folder run them."""
 
 WITH_MONGODB = {("docs/how-to/transactions.md", "fulfil"), ("docs/how-to/cancel.md", "answer")}
 

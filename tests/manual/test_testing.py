@@ -14,9 +14,10 @@ ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs" / "how-to" / "testing.md").read_text("utf-8")
 BOTS = (ROOT / "docs" / "events" / "bots.md").read_text("utf-8").partition("## Test a bot")[2]
 FASTAPI = (ROOT / "docs" / "how-to" / "fastapi.md").read_text("utf-8")
+SQLALCHEMY = (ROOT / "docs" / "how-to" / "sqlalchemy.md").read_text("utf-8")
 EXAMPLE = ROOT / "examples" / "orders"
 ORDERS_FILES = {"orders.py", "test_orders.py", "test_shipping.py"}
-SIGNUPS_FILES = {"signups.py", "test_signups.py"}
+IMPORTS_FILES = {"imports.py", "test_imports.py"}
 TUTORIAL = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
 
 
@@ -27,15 +28,17 @@ def orders_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def signups_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("signups")
+def imports_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("imports")
 
 
 @pytest.fixture
-def folder(tmp_path: Path, orders_folder: Path, signups_folder: Path) -> Path:
-    parents = dict.fromkeys(ORDERS_FILES, orders_folder) | dict.fromkeys(SIGNUPS_FILES, signups_folder)
+def folder(tmp_path: Path, orders_folder: Path, imports_folder: Path) -> Path:
+    parents = dict.fromkeys(ORDERS_FILES, orders_folder) | dict.fromkeys(IMPORTS_FILES, imports_folder)
     for name, block in re.findall(
-        r"^```python\n# (\w+\.py).*?\n(.*?)^```$", TUTORIAL + GUIDE + BOTS + FASTAPI, re.DOTALL | re.MULTILINE
+        r"^```python\n# (\w+\.py).*?\n(.*?)^```$",
+        TUTORIAL + GUIDE + BOTS + FASTAPI + SQLALCHEMY,
+        re.DOTALL | re.MULTILINE,
     ):
         with (parents.get(name, tmp_path) / name).open("a", encoding="utf-8") as file:
             file.write(block)
@@ -76,8 +79,18 @@ def test_the_tests_of_the_example_pass(orders_folder: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("folder")
-def test_the_test_with_sqlalchemy_passes(signups_folder: Path) -> None:
-    assert "1 passed" in python(signups_folder, "-m", "pytest", "-q", "-p", "no:valkey", "-p", "no:cacheprovider")
+def test_the_test_with_sqlalchemy_passes(imports_folder: Path) -> None:
+    assert "3 passed" in python(imports_folder, "-m", "pytest", "-q", "-p", "no:valkey", "-p", "no:cacheprovider")
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("folder")
+@pytest.mark.parametrize("mistake", [(" undo=refund,", ""), ('if row.state != "open":', "if False:")])
+def test_the_test_with_sqlalchemy_notices_wrong_refunds(imports_folder: Path, mistake: tuple[str, str]) -> None:
+    service = imports_folder / "imports.py"
+    service.write_text(service.read_text("utf-8").replace(*mistake), "utf-8")
+    with pytest.raises(AssertionError, match="1 failed"):
+        python(imports_folder, "-m", "pytest", "-qx", "-k", "withdraw", "-p", "no:valkey", "-p", "no:cacheprovider")
 
 
 @pytest.mark.long
