@@ -190,7 +190,8 @@ class TaskMethods(OutboxBase):
     def revoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:
         """Cancel unfinished calls of one tenant, or of any, and return them.
 
-        A claimed call may still run once. With `terminate`, its worker ends the run within about two seconds.
+        A claimed call may still run once. If it has passed its last step, it may succeed, and is then not undone.
+        With `terminate`, its worker ends the run within about two seconds.
         A failed call that still has undos is cancelled, which runs them, and is returned too.
         An uncommitted call is cancelled too, but may not be returned. Raises ConfigurationError without MongoDB.
         """

@@ -23,7 +23,8 @@ WITH_OWN_TESTS = {
     ("docs/how-to/agent-service.md", "run_agent"),
     ("examples/agent_service/agent.py", "run_agent"),
 }
-"""The examples' own tests use `with_faults`. Other files in this folder run them."""
+"""The examples' own tests use `with_faults`. test_whole_service.py, test_example_agent_service.py and
+test_testing.py run them."""
 
 WITH_MONGODB = {("docs/how-to/transactions.md", "fulfil"), ("docs/how-to/cancel.md", "answer")}
 

@@ -581,8 +581,8 @@ class StoredEffect:
 
     @property
     def last_group_size(self) -> int:
-        """The size of the last called group that has returned, if it was read by `WorkflowReads.progress`."""
-        sizes = self.document.get("finished_groups") or [0]
+        """The size of the last group that it has called, if it was read by `WorkflowReads.progress`."""
+        sizes = self.document.get("group_sizes") or [0]
         return sizes[-1] if type(sizes[-1]) is int else 0
 
     @property

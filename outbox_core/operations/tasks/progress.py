@@ -36,7 +36,8 @@ class TaskProgress(NamedTuple):
     """What `outbox.progress` returns. `value` is what the task last passed to `set_progress`, or None.
 
     `step` is the step in which the task waits, or that has raised its error. `done` of the `total` members of its
-    latest called group have ended, with or without success. Both are 0 for a task that has failed or is cancelled.
+    latest called group have ended, with or without success. An empty group is ignored. Both are 0 while the task waits
+    for a retry, and if it was cancelled before the group had ended.
     """
 
     state: TaskState
@@ -59,13 +60,15 @@ def task_progress(store: Store, task_id: str, tenant_id: str | None) -> TaskProg
         step = task.error_step
     elif state in {TaskState.SUSPENDED, TaskState.PAUSED}:
         step = task.waits_for.partition(":")[2]
-    if task.is_revoked or state in {TaskState.FAILED, TaskState.RAISED, TaskState.CANCELLED}:
-        return TaskProgress(state, task.progress, step)
-    return TaskProgress(state, task.progress, step, *_members(store, task))
+    return TaskProgress(state, task.progress, step, *_members(store, task, state))
 
 
-def _members(store: Store, task: StoredEffect) -> tuple[int, int]:
+def _members(store: Store, task: StoredEffect, state: TaskState) -> tuple[int, int]:
     """Return how many members of the task's latest called group have ended, and how many it has."""
+    if state is TaskState.RETRYING:  # A failed group is no longer among its steps.
+        return 0, 0
+    if task.awaited_groups and (task.is_revoked or state is TaskState.CANCELLED):
+        return 0, 0
     if task.awaited_groups:
         return store.workflows.count_members([(task.tenant_id, task.awaited_groups[-1])])[0]
     return task.last_group_size, task.last_group_size

@@ -49,13 +49,12 @@ class MongoWorkflows:
     def progress(self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]) -> Sequence[StoredEffect]:
         query = {"event_id": {"$in": list(task_ids)}, "kind": TASK, **_of(tenant_id)}
         steps = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$steps"}, "object"]}, "$steps", {}]}}
-        is_awaited = {"$and": ["$$this.v.group_size", "$$this.v.call_id", {"$not": ["$$this.v.error"]}]}
-        awaited = {"$filter": {"input": steps, "cond": is_awaited}}
-        finished = {"$filter": {"input": steps, "cond": {"$and": ["$$this.v.group_size", "$$this.v.value"]}}}
+        groups = {"$filter": {"input": steps, "cond": "$$this.v.group_size"}}
+        awaited = {"$filter": {"input": groups, "cond": {"$and": ["$$this.v.call_id", {"$not": ["$$this.v.error"]}]}}}
         projection = {
             **dict.fromkeys(fields, True),
             "awaited_groups": {"$map": {"input": awaited, "in": "$$this.v.chord_id"}},
-            "finished_groups": {"$map": {"input": finished, "in": "$$this.v.group_size"}},
+            "group_sizes": {"$map": {"input": groups, "in": "$$this.v.group_size"}},
         }
         with translated():
             return list(map(StoredEffect, self._database[EFFECTS].find(query, projection, hint="by_task_id")))

@@ -1,6 +1,7 @@
 """`set_progress` stores a value with a call, and `outbox.progress` reads it."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from celery import group
@@ -109,6 +110,21 @@ def test_cancelled_members_are_not_counted_as_done(service, page):
     service.start(lambda step: step.call("pages", group(page.s(True), page.s(False))))
     service.outbox.revoke("one")
     assert read(service)[3:] == (0, 0)
+    service.flows.work()
+    assert read(service) == ("cancelled", None, "", 0, 0)
+
+
+def test_a_group_whose_error_was_caught_is_counted_even_after_a_cancellation(service, page):
+    def code(step):
+        step.call("first", group(page.s(False)), propagate=False)
+        with suppress(ZeroDivisionError):
+            step.call("second", group(page.s(False), page.s(False)))
+        step.wait_for("go")
+
+    service.start(code)
+    assert read(service)[2:] == ("go", 2, 2)
+    service.outbox.revoke("one")
+    assert read(service)[3:] == (2, 2)
 
 
 @pytest.mark.parametrize("is_canvas", [False, True])
