@@ -25,7 +25,7 @@ class WorkflowReads(Protocol):
         """Return fields of the tasks with these ids."""
 
     def progress(self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]) -> Sequence[StoredEffect]:
-        """Like `tasks`. The tasks also have `awaited_groups` and `last_group_size`."""
+        """Like `tasks`. The field `awaited_groups` has the chord of a group that the task waits for."""
 
     def count_members(self, chords: Sequence[tuple[str, str]]) -> Sequence[tuple[int, int]]:
         """Return how many members have ended, and how many there are, for each pair of a tenant and a chord's id."""

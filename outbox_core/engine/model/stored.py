@@ -581,9 +581,8 @@ class StoredEffect:
 
     @property
     def last_group_size(self) -> int:
-        """The size of the last group that it has called, if it was read by `WorkflowReads.progress`."""
-        sizes = self.document.get("group_sizes") or [0]
-        return sizes[-1] if type(sizes[-1]) is int else 0
+        """The number of members in the last group that it has called."""
+        return stored_count(self.document, "last_group_size")
 
     @property
     def lacks_keys(self) -> bool:

@@ -28,7 +28,7 @@ _KEY_PREFIX = "celery-task-meta-"
 _MAX_EARLIER = 1_000
 _FIELDS = (
     "tenant_id", "event_id", "state", "outcome", "done_at", "not_before", "attempts", "retries", "waits_for",
-    "error_step", "progress", "erased", "revoked",
+    "error_step", "progress", "erased", "revoked", "last_group_size",
 )  # fmt: skip
 
 
@@ -36,8 +36,8 @@ class TaskProgress(NamedTuple):
     """What `outbox.progress` returns. `value` is what the task last passed to `set_progress`, or None.
 
     `step` is the step in which the task waits, or that has raised its error. `done` of the `total` members of its
-    latest called group have ended, with or without success. An empty group is ignored. Both are 0 while the task waits
-    for a retry, and if it was cancelled before the group had ended.
+    latest called group have ended, with or without success. An empty group is ignored. Both are 0 if the task was
+    cancelled before the group had ended.
     """
 
     state: TaskState
@@ -65,13 +65,11 @@ def task_progress(store: Store, task_id: str, tenant_id: str | None) -> TaskProg
 
 def _members(store: Store, task: StoredEffect, state: TaskState) -> tuple[int, int]:
     """Return how many members of the task's latest called group have ended, and how many it has."""
-    if state is TaskState.RETRYING:  # A failed group is no longer among its steps.
+    if not task.awaited_groups:
+        return task.last_group_size, task.last_group_size
+    if task.is_revoked or state is TaskState.CANCELLED:  # Its cancelled members would count as ended.
         return 0, 0
-    if task.awaited_groups and (task.is_revoked or state is TaskState.CANCELLED):
-        return 0, 0
-    if task.awaited_groups:
-        return store.workflows.count_members([(task.tenant_id, task.awaited_groups[-1])])[0]
-    return task.last_group_size, task.last_group_size
+    return store.workflows.count_members([(task.tenant_id, task.awaited_groups[-1])])[0]
 
 
 def _of_replacement(store: Store, task: StoredEffect) -> TaskState:

@@ -49,12 +49,10 @@ class MongoWorkflows:
     def progress(self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]) -> Sequence[StoredEffect]:
         query = {"event_id": {"$in": list(task_ids)}, "kind": TASK, **_of(tenant_id)}
         steps = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$steps"}, "object"]}, "$steps", {}]}}
-        groups = {"$filter": {"input": steps, "cond": "$$this.v.group_size"}}
-        awaited = {"$filter": {"input": groups, "cond": {"$and": ["$$this.v.call_id", {"$not": ["$$this.v.error"]}]}}}
+        groups = {"$filter": {"input": steps, "cond": {"$and": ["$$this.v.group_size", {"$not": ["$$this.v.error"]}]}}}
         projection = {
             **dict.fromkeys(fields, True),
-            "awaited_groups": {"$map": {"input": awaited, "in": "$$this.v.chord_id"}},
-            "group_sizes": {"$map": {"input": groups, "in": "$$this.v.group_size"}},
+            "awaited_groups": {"$map": {"input": groups, "in": "$$this.v.chord_id"}},
         }
         with translated():
             return list(map(StoredEffect, self._database[EFFECTS].find(query, projection, hint="by_task_id")))

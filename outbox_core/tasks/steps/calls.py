@@ -101,7 +101,7 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     ):
         result = chord(header, body, app=task.app).apply_async()
     children = tuple(dict.fromkeys(_task_ids(result.parent)))
-    size = len(result.parent.results) if is_group else 0
+    size = _count_members(result.parent) if is_group else 0
     return replace(
         step, call_id=call_id, chord_id=result.parent.id, children=children, digests=digests, group_size=size
     )
@@ -173,6 +173,10 @@ def _members(signature: Any) -> list[Any]:
         return [expanded]
     shared = {name: value for name, value in expanded.options.items() if name != "task_id"}
     return [member.set(**{**shared, **member.options}) for member in expanded.tasks]
+
+
+def _count_members(result: Any) -> int:
+    return sum(map(_count_members, result.results)) if hasattr(result, "results") else 1
 
 
 def _task_ids(result: Any) -> Iterator[str]:

@@ -42,6 +42,7 @@ from outbox_core.errors import (
     UnreachableError,
 )
 from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
 from outbox_core.tasks.sending.reused import read_duplicates
 from outbox_core.tasks.sending.same_arguments import has_other_value
@@ -255,7 +256,7 @@ def _require_unfinished(recipient: Recipient) -> None:
         raise InvalidInputError(f"task {recipient.task_id} has finished, so it takes no signals")
     if recipient.state == State.FAILED:
         raise InvalidInputError(f"task {recipient.task_id} has failed; retry it before you send a signal")
-    if recipient.revoked:
+    if recipient.revoked and current_attempt.get() is None:  # A step that outlasts its cancelled caller must not fail.
         raise InvalidInputError(f"task {recipient.task_id} has been cancelled, so it takes no signals")
 
 

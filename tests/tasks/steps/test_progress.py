@@ -106,6 +106,19 @@ def test_the_count_of_a_group_stays_until_the_next_group(service, page):
     assert read(service) == ("succeeded", None, "", 3, 3)
 
 
+def test_the_count_outlasts_the_move_of_its_step_to_a_page(service, page):
+    def code(step):
+        step.run("first", int)
+        step.call("pages", group(page.s(False) | group(page.si(False), page.si(False)), page.s(False)), propagate=False)
+        for number in range(70):
+            step.run(f"later {number}", int)
+        step.wait_for("go")
+
+    service.start(code)
+    assert service.row.moved_steps > 1
+    assert read(service)[2:] == ("go", 3, 3)
+
+
 def test_cancelled_members_are_not_counted_as_done(service, page):
     service.start(lambda step: step.call("pages", group(page.s(True), page.s(False))))
     service.outbox.revoke("one")

@@ -210,6 +210,23 @@ def test_a_revoked_task_refuses_a_new_signal_before_a_worker_has_ended_it(flows)
         outbox.signal(waiting.id, "item", signal_id="second")
 
 
+def test_a_step_may_signal_its_caller_after_that_was_revoked(flows):
+    outbox = flows.app.outbox
+
+    @flows.app.task(name="reporter", shared=False)
+    def reporter():
+        outbox.revoke("caller")
+        flows.do(outbox.signal("caller", "note"))
+
+    @flows.app.task(name="caller", bind=True, shared=False)
+    def caller(self):
+        self.step.call("report", reporter.s())
+
+    caller.apply_async(task_id="caller")
+    flows.work()
+    assert flows.ran("value") == [True]
+
+
 def test_bad_signals_are_refused(flows):
     outbox = flows.app.outbox
     finished = flows.value.delay(1)

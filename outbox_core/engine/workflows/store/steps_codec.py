@@ -77,7 +77,7 @@ def step_update(
     It is not a pipeline, which would cost more with each earlier step. It resets `attempts`, because a task that has
     stored a step has made progress since its earlier crashes.
     """
-    fields: dict[str, Any] = {f"steps.{position}": step_document(step), "attempts": 0}
+    fields: dict[str, Any] = {f"steps.{position}": step_document(step), "attempts": 0, **_group_fields(step)}
     if path is not None:
         fields |= path_values(path)
     if retries and step.is_progress:
@@ -122,8 +122,13 @@ def wait_fields(wait: Wait) -> dict[str, Any]:
     fields: dict[str, Any] = {"waits_for": {"$literal": wait.target}} if wait.target else {}
     if wait.new_step is not None:
         position, step = wait.new_step
-        fields |= {f"steps.{position}": {"$literal": step_document(step)}, "attempts": 0}
+        fields |= {f"steps.{position}": {"$literal": step_document(step)}, "attempts": 0, **_group_fields(step)}
     return fields
+
+
+def _group_fields(step: StoredStep) -> dict[str, int]:
+    """The task keeps the size of a group for its progress, because the step can fail or move to a page."""
+    return {"last_group_size": step.group_size} if step.group_size and not step.error else {}
 
 
 def delivery_update(
