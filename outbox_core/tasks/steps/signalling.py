@@ -214,14 +214,19 @@ def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Sig
     recipient = store.effects.recipient(task_id, signal_id=signal.signal_id)
     if recipient is not None and recipient.has_signal:
         if _check_received(store, checks, recipient, signal) is False and recipient.signal_name == signal.name:
-            detail = f"The signal {signal.name!r} came second with its signal_id, and its sender could not be told"
-            checks.report(Check.DUPLICATE_DIFFERS, signal.name, detail, example=signal.signal_id)
+            report_dropped(checks, signal)
         return True
     if recipient is None or not recipient.open:
         return False
     _require_room(recipient, signal)
     _write(store, recipient, signal)
     return True
+
+
+def report_dropped(checks: Checks, signal: Signal) -> None:
+    """Report a committed signal that a different one with its id has preceded."""
+    detail = f"The signal {signal.name!r} came second with its signal_id, and its sender could not be told"
+    checks.report(Check.DUPLICATE_DIFFERS, signal.name, detail, example=signal.signal_id)
 
 
 def undelivered_signals(store: TenantStore, task_id: str) -> int:
