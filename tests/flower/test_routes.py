@@ -344,7 +344,7 @@ def test_counts_of_bots_agree_with_their_lists_and_an_empty_selection_changes_no
     fail("acme", 3)
     fail("other", 2)
     client = flower(**BASIC)
-    for page, expected in {"": [5, 5, 3, 2], "?tenant=other": [2, 2], "/errors": [5]}.items():
+    for page, expected in {"": [5, 3, 2], "?tenant=other": [2], "/errors": [5]}.items():
         counts = re.findall(r'aria-label="(\d+) \w+"\s+href="([^"]+)"', loaded(client, f"/outbox{page}"))
         listed = [loaded(client, html.unescape(url)).count('class="outbox-id"') for _, url in counts]
         assert [int(count) for count, _ in counts] == listed == expected

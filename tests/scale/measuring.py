@@ -5,11 +5,13 @@ import subprocess
 import sys
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from types import SimpleNamespace
 from typing import NamedTuple
 from unittest import mock
 
 from click.testing import CliRunner
+from pymongo.errors import CollectionInvalid, OperationFailure
 
 from outbox_core.cli import outbox as commands
 from outbox_core.common.scanning import showing_scans
@@ -47,9 +49,18 @@ def lowered(case):
         yield
 
 
+def _create_profile(database):
+    """A command of the previous case can end late, and create a small profile at any moment."""
+    database.drop_collection("system.profile")
+    try:
+        database.create_collection("system.profile", capped=True, size=2**28)
+    except (CollectionInvalid, OperationFailure):
+        return False
+    return True
+
+
 def measure(case, app, flower, database):
-    database.drop_collection("system.profile")  # A command of the previous case may have ended late, and created it.
-    database.create_collection("system.profile", capped=True, size=2**28)
+    wait_until(partial(_create_profile, database))
     database.command("profile", 2)
     try:
         with lowered(case):

@@ -36,7 +36,7 @@ def letter(flows):
     ("payload", "error"),
     [
         ("hunter2", "an unreadable row of 7 characters"),
-        ('{"format":3,"calls":"hunter2"}', "it has format 3, and this release reads up to 2; upgrade the workers"),
+        ('{"format":4,"calls":"hunter2"}', "it has format 4, and this release reads up to 3; upgrade the workers"),
         pytest.param(None, "an unreadable row of 10000000 characters", marks=pytest.mark.long),
     ],
 )
