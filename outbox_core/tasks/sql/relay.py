@@ -44,7 +44,7 @@ from outbox_core.tasks.sql.holding import Hold, LockLostError
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.sql.skipped import RowKeys, SkippedRows, keys_of
-from outbox_core.tasks.steps.signalling import report_dropped, send_signal
+from outbox_core.tasks.steps.signalling import send_signal
 from outbox_core.tasks.undo.failed import revoke_failed
 
 if TYPE_CHECKING:
@@ -351,9 +351,7 @@ def _write(
             calls = []
         if content is not None:
             with acting_for(content.own_tenant):
-                is_first = send_signal(store, runtime, content.tenant_id, content.task_id, content.signal, opened)
-            if is_first is False:
-                report_dropped(runtime.checks, content.signal)
+                send_signal(store, runtime, content.tenant_id, content.task_id, content.signal, opened, is_late=True)
     return added
 
 

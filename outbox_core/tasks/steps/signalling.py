@@ -145,22 +145,33 @@ class SignalMethods(OutboxBase):
 
 
 def send_signal(
-    store: Store, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object = None
+    store: Store,
+    runtime: Runtime,
+    tenant_id: str | None,
+    task_id: str,
+    signal: Signal,
+    within: object = None,
+    *,
+    is_late: bool = False,
 ) -> bool | None:
-    """Store a signal, and return what `Outbox.signal` does. `within` is an OutboxTransaction, a session or None."""
+    """Store a signal, and return what `Outbox.signal` does. `within` is an OutboxTransaction, a session or None.
+
+    With `is_late`, the sender can no longer be told that the signal was dropped, so a check reports it.
+    """
+    check_duplicate = partial(_check_duplicate, runtime.checks, signal, is_late=is_late)
 
     def send() -> bool | None:
         recipient = _find(store, tenant_id, task_id, signal.signal_id, within)
         tenant = store.tenant(recipient.tenant_id)
         if recipient.has_signal:
-            return _check_received(tenant, runtime.checks, recipient, signal)
+            return check_duplicate(*_received(tenant, recipient, signal))
         earlier = undelivered_signals(tenant, recipient.task_id)
         try:
             _require_unfinished(recipient)
             _require_room(recipient, signal, earlier)
         except InvalidInputError:
             if first := _accepted(tenant, recipient, signal, within):
-                return _check_duplicate(runtime.checks, signal, *first)
+                return check_duplicate(*first)
             raise
         if within is None and not earlier:
             _write(tenant, recipient, signal)
@@ -168,7 +179,7 @@ def send_signal(
             return True
         is_duplicate = enqueue_tasks(store, runtime, [_delivery(recipient, signal)], within)
         if is_duplicate and (first := _accepted(tenant, recipient, signal, within)):
-            return _check_duplicate(runtime.checks, signal, *first)
+            return check_duplicate(*first)
         return None  # Another signal with its id may still be delivered before it.
 
     if within is not None:
@@ -188,23 +199,28 @@ def _accepted(store: TenantStore, recipient: Recipient, signal: Signal, within: 
             return "", ""
 
 
-def _check_received(store: TenantStore, checks: Checks, recipient: Recipient, signal: Signal) -> bool | None:
-    """Compare a signal with the one that the task has under its id. A replaced task may keep only that one's name."""
+def _received(store: TenantStore, recipient: Recipient, signal: Signal) -> tuple[str, str]:
+    """Return the name and the value of the task's signal with this id. A replaced task may keep only the name."""
     first_value = ""
     if recipient.signal_name == signal.name:
         with suppress(OutboxError):
             tasks = store.effects.stored([task_key(recipient.tenant_id, recipient.task_id)]).values()
             received = [one for task in tasks for one in task.signals.values()]
             first_value = next((one.value for one in received if one.signal_id == signal.signal_id), "")
-    return _check_duplicate(checks, signal, recipient.signal_name, first_value)
+    return recipient.signal_name, first_value
 
 
-def _check_duplicate(checks: Checks, signal: Signal, first_name: str, first_value: str) -> bool | None:
+def _check_duplicate(
+    checks: Checks, signal: Signal, first_name: str, first_value: str, *, is_late: bool
+) -> bool | None:
     """Return whether a signal is the same as the first one, whose name and value are "" if they are no longer known."""
     if first_name not in {"", signal.name}:
         ReusedId("signal", signal.signal_id, signal.name, first_name).fail(checks)
         return False
     if has_other_value(signal.value, first_value):
+        if is_late:
+            detail = f"The signal {signal.name!r} came second with its signal_id, and its sender could not be told"
+            checks.report(Check.DUPLICATE_DIFFERS, signal.name, detail, example=signal.signal_id)
         return False
     return True if first_value else None
 
@@ -213,20 +229,13 @@ def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Sig
     """Store a signal whose transaction has committed. Returns False if the task is done. Safe to repeat."""
     recipient = store.effects.recipient(task_id, signal_id=signal.signal_id)
     if recipient is not None and recipient.has_signal:
-        if _check_received(store, checks, recipient, signal) is False and recipient.signal_name == signal.name:
-            report_dropped(checks, signal)
+        _check_duplicate(checks, signal, *_received(store, recipient, signal), is_late=True)
         return True
     if recipient is None or not recipient.open:
         return False
     _require_room(recipient, signal)
     _write(store, recipient, signal)
     return True
-
-
-def report_dropped(checks: Checks, signal: Signal) -> None:
-    """Report a committed signal that a different one with its id has preceded."""
-    detail = f"The signal {signal.name!r} came second with its signal_id, and its sender could not be told"
-    checks.report(Check.DUPLICATE_DIFFERS, signal.name, detail, example=signal.signal_id)
 
 
 def undelivered_signals(store: TenantStore, task_id: str) -> int:
