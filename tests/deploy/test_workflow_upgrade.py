@@ -91,7 +91,10 @@ def mixed_program(seed):
     new = [node for node in nodes if node is program["root"] or len(list(nodes_of(node))) > 1 or dice.random() < 0.25]
     for node in nodes:
         node["options"] = {"queue": "new" if node in new else "celery"}
-    return with_step_options(program, new)
+    with_step_options(program, new)
+    for node in new:  # A worker of 0.7.0 that stores a replacement does not copy the progress.
+        node["has_progress"] = not node.get("replacement")
+    return program
 
 
 @pytest.mark.parametrize("part", seeds(quick=0, long=1, soak=5))

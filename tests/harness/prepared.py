@@ -28,6 +28,7 @@ class PreparedDatabases:
             yield database.name
         finally:
             if _may_be_written(database) or _schema_of(database, collections) != schema:
+                _abort_transactions(database.client)
                 prepared.close()
             else:
                 self._unused.append(prepared)
@@ -50,6 +51,13 @@ def _schema_of(database, collections):
         {"$sort": {"name": 1}},
     ]
     return list(database.client.admin.aggregate(catalog)), list(database["schema_versions"].find().sort("_id"))
+
+
+def _abort_transactions(client):
+    """The transaction of a killed worker would keep the database from being dropped for up to 90 seconds."""
+    operations = [{"$currentOp": {"allUsers": True}}, {"$match": {"transaction": {"$exists": True}}}]
+    for operation in list(client.admin.aggregate(operations)):
+        client.admin.command("killSessions", [operation["lsid"]], codec_options=client.codec_options)
 
 
 def _may_be_written(database):

@@ -1,4 +1,4 @@
-"""Generated programs keep the rules for workflows while this release replaces 0.6.0, and is then rolled back."""
+"""Generated programs keep the rules for workflows while this release replaces 0.7.0, and is then rolled back."""
 
 import os
 import shutil
@@ -9,20 +9,19 @@ from itertools import count, pairwise
 
 import pytest
 
-from outbox_core.operations.limits.rollback import unpark
+from outbox_core.engine.workflows.ending import END_CANVAS
 from tests.acceptance.stack import ROOT
 from tests.acceptance.test_scaling import extract_release
 from tests.tasks.sql.test_programs import WorkerDriver, Workers
 from tests.tasks.steps.interpreter import register_with_files
 from tests.tasks.steps.oracle import violations
 from tests.tasks.steps.programs import generate, with_retry_steps
-from tests.tasks.steps.releases import OPERATOR
 from tests.tiers import seeds
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O08", "T16", "T17")]
 
-RELEASE = "de950d6"
+RELEASE = "1bd8577"
 CONCURRENT_PROGRAMS = 6
 RUNS_PER_STAGE = 40
 MODULE = """
@@ -31,7 +30,7 @@ from outbox_core import DurableTask, install
 from tests.tasks.steps.interpreter import register_with_files
 
 app = Celery("shop", broker={broker!r}, backend={broker!r}, task_cls=DurableTask)
-install(app, strict={strict!r}, allow=["handled-step-retried"])
+install(app, strict="0.7", allow=["handled-step-retried"])
 register_with_files(app, {folder!r})
 """
 """The application. With `allow`, the driver may retry any failed task."""
@@ -46,14 +45,14 @@ class Fleet(Workers):
         self.ledgers = []
         old_code = extract_release(shop.folder, RELEASE)
         shutil.rmtree(old_code / "tests")  # Both releases run today's interpreter.
-        self.old = self.prepare("old", strict=True, code=old_code)
-        self.new = self.prepare("new", strict="0.7", code=ROOT)
+        self.old = self.prepare("old", code=old_code)
+        self.new = self.prepare("new", code=ROOT)
 
-    def prepare(self, name, strict, code):
+    def prepare(self, name, code):
         """Return the arguments that make a command run a release of the application."""
         folder = self.shop.folder / name
         folder.mkdir()
-        module = MODULE.format(broker=self.shop.redis.url, strict=strict, folder=str(self.shop.folder))
+        module = MODULE.format(broker=self.shop.redis.url, folder=str(self.shop.folder))
         (folder / "tasks.py").write_text(module)
         return {"cwd": folder, "PYTHONPATH": f"{code}{os.pathsep}{ROOT}"}
 
@@ -70,7 +69,7 @@ class Fleet(Workers):
 
     def await_runs(self, release):
         def counted():
-            return sum(run["is_0_6"] == (release is self.old) for run in self.runs())
+            return sum(run["is_0_7"] == (release is self.old) for run in self.runs())
 
         wanted = counted() + RUNS_PER_STAGE
         wait_until(lambda: counted() >= wanted, 120)
@@ -83,10 +82,14 @@ class Fleet(Workers):
         self.await_runs(release)
         return successor
 
+    def needs_new_worker(self):
+        """Return whether a built-in task waits that 0.7.0 lacks, for which a rollback must run a new worker."""
+        return bool(list(self.shop.app.outbox.find_tasks(name=END_CANVAS, state="waiting")))
+
     def moves(self):
         """Return the directions in which tasks have moved between the releases."""
         runs = sorted(self.runs(), key=lambda run: run["node"])
-        return {(one["is_0_6"], later["is_0_6"]) for one, later in pairwise(runs) if one["node"] == later["node"]}
+        return {(one["is_0_7"], later["is_0_7"]) for one, later in pairwise(runs) if one["node"] == later["node"]}
 
 
 @pytest.mark.parametrize("part", seeds(quick=0, long=1, soak=5))
@@ -110,9 +113,11 @@ def test_programs_keep_the_rules_in_a_rolling_deploy_and_its_rollback(deploy, se
         try:
             worker = fleet.roll(worker, fleet.new)
             fleet.roll(worker, fleet.old)
-            unpark(shop.app.outbox.store, shop.app.outbox.runtime, **OPERATOR)  # The last step of a rollback.
         finally:
             is_over.set()
+        wait_until(lambda: all(sender.done() for sender in senders) or fleet.needs_new_worker(), 120)
+        if fleet.needs_new_worker():
+            fleet.start(fleet.new)
     for sender in senders:
         sender.result()
     assert {seed: broken for seed, broken in found.items() if broken} == {}

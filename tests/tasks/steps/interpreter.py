@@ -146,13 +146,12 @@ class Run:
         self.node = node
         self.ledger = ledger
         self.identity = {"node": node["name"], "run": uuid4().hex}
-        self.is_0_6 = not hasattr(self.step, "now")
 
     def note(self, kind, **fields):
         self.ledger.write(kind, **self.identity, **fields)
 
     def note_time(self, after):
-        if self.node.get("retry_steps") and not self.is_0_6:
+        if self.node.get("retry_steps"):
             self.note("now", after=after, value=self.step.now().timestamp())
 
     def set_progress(self, place):
@@ -177,9 +176,9 @@ class Run:
         return bool(self.ledger.count("healed"))
 
     async def body(self):
-        release = {"is_0_6": self.is_0_6, "is_0_7": not self.is_0_6 and not hasattr(self.step, "using")}
+        is_0_7 = not hasattr(self.step, "using")
         queue = self.node.get("options", {}).get("queue")
-        self.note("run", task_id=self.task_id, retries=self.task.request.retries, queue=queue, **release)
+        self.note("run", task_id=self.task_id, retries=self.task.request.retries, queue=queue, is_0_7=is_0_7)
         self.note_time(after=None)
         self.read_progress(in_step=False)
         self.set_progress(self.node["name"])

@@ -288,12 +288,11 @@ class _Judge:
 
 
 class _JudgeOfRetrySteps(_Judge):
-    """Adds the rules for `retry_steps` and `step.now()`. They do not apply to the runs of release 0.6.0."""
+    """Adds the rules for `retry_steps` and `step.now()`."""
 
     def __init__(self, program, entries, exact):
         super().__init__(program, entries, exact)
         self.retrying = {node["name"] for node in self.nodes if node["retries"]}
-        self.has_run_on_0_6 = {run["node"] for run in self.of("run", is_0_6=True)}
 
     def attempts(self, failure):
         """Return how often a step has failed up to this entry, since its task was last started or restarted.
@@ -315,8 +314,6 @@ class _JudgeOfRetrySteps(_Judge):
             if failure["node"] not in self.retrying:
                 if not self.is_shown(failure) and step in self.operations and self.exact:
                     yield f"the error of {step} was hidden, although no retry covers it"
-            elif failure["node"] in self.has_run_on_0_6:
-                continue
             elif self.is_shown(failure) and attempts <= MAX_RETRIES:
                 yield f"the function saw the error of {step} after {attempts} attempts"
             elif not self.is_shown(failure) and attempts > MAX_RETRIES and self.exact:
