@@ -209,7 +209,7 @@ RULES = {
     "few-beside-lines": Rule(
         CLAIMING + "admission._FIRST_BESIDE_LINES",
         math.inf,
-        load(Calls(300, 0.05, limit=(("concurrency", 4), PER_KEY), keys=3), processes=16, round_trip_ms=10),
+        load(Calls(600, 0.05, limit=(("concurrency", 4), PER_KEY), keys=3), processes=16, round_trip_ms=10),
         CONSIDERED,
     ),
     "line-being-filled": Rule(
@@ -221,7 +221,7 @@ RULES = {
     "bulk-gap": Rule(
         "outbox_core.engine.limits.backlogs.BulkPacing.note",
         returning(),
-        load(Calls(1500, limit=HOURLY_PER_KEY, keys=150), Calls(40, per_second=10), round_trip_ms=4, parking_ms=1),
+        load(Calls(4000, limit=HOURLY_PER_KEY, keys=8), Calls(40, per_second=10), round_trip_ms=4, parking_ms=1),
         MEAN,
     ),
     # Events

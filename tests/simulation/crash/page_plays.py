@@ -222,5 +222,5 @@ OF_PAGES = (
     _page_play("pages before a rollback", _SLEEPING, _finishes_with_pages("fgh"), _unpage, **_SENT),
     _page_play("retry from a step in a page", _FAILED, _finishes(*"cdefg"), _retry_from_c, **_SENT),
     _page_play("erasing pages", _FAILED, _no_page_remains, _erase, **_REMOVED),
-    _page_play("retention of pages", _OLD, _no_page_remains, _end_retention, **_REMOVED),
+    _page_play("retention of pages", _OLD, _no_page_remains, _end_retention, recover=_run_paged, **_REMOVED),
 )
