@@ -41,7 +41,7 @@ demo: servers
 
 # Runs 1,000 plain and 1,000 durable tasks through a broker flush and kill -9, and counts the lost and repeated ones.
 demo-crash: $(READY) servers
-	@$(BIN)/python -m benchmarks --cases task-losses
+	@$(BIN)/python -m benchmarks --cases task-losses --pairs 1
 
 # Deletes rows of a PostgreSQL table, kills one of two observers, and compares both caches with the table.
 demo-postgres: postgres
@@ -154,7 +154,7 @@ chaos-network: $(READY)
 	@$(BIN)/python -m tests.chaos.silence $(if $(FAULTS),--faults $(FAULTS)) $(if $(BROKERS),--brokers $(BROKERS)) \
 		$(if $(POOL),--pool $(POOL)) $(if $(EVENTS),-E) $(if $(RESULTS),--results $(RESULTS))
 
-# The published figures, in one run of over an hour on an idle machine. Peers and results go to .bench.
+# The published figures, in one run of about 45 minutes on an idle machine. Peers and results go to .bench.
 # CASES=fleet,sql selects cases, ALL=1 adds those that are not published, and ROUNDS=3 repeats each measurement.
 BENCH = $(BIN)/python -m benchmarks $(if $(CASES),--cases $(CASES)) $(if $(ALL),--all) $(if $(ROUNDS),--pairs $(ROUNDS))
 

@@ -23,11 +23,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks.bench import Bench
+from benchmarks.bench import Bench, Case
 from benchmarks.cases.all import CASES
 from benchmarks.machine import describe
 from benchmarks.release import LAST_RELEASE, ROOT
-from benchmarks.summary import SHOWN
+from benchmarks.summary import MOST_QUOTED, SHOWN
 from benchmarks.targets import judged, table
 
 CACHE = ROOT / ".bench"
@@ -42,7 +42,7 @@ def main() -> None:
         sys.exit(f"no such case: {', '.join(sorted(unknown))}; choices: {', '.join(_choices())}")
     scratch = Path(tempfile.mkdtemp(prefix="run-", dir=CACHE))
     selected = [case for case in CASES if case.name in wanted or case.group in wanted]
-    rounds = {case.name: given.pairs or (1 if given.quick else case.rounds) for case in selected}
+    rounds = {case.name: given.pairs or (1 if given.quick else _rounds(case)) for case in selected}
     bench = Bench(quick=given.quick, rounds=min(rounds.values()), cache=CACHE, scratch=scratch, release=given.release)
     results: dict[str, Any] = {
         "machine": describe(CACHE),
@@ -68,12 +68,16 @@ def main() -> None:
         sys.exit(f"failed: {', '.join(failed)}")
 
 
+def _rounds(case: Case) -> int:
+    return 3 if case.name in MOST_QUOTED else case.rounds
+
+
 def _choices() -> list[str]:
     names = (name for case in CASES for name in (case.group, case.name) if name)
     return list(dict.fromkeys(names))
 
 
-def _measured(bench: Bench, case: Any) -> dict[str, Any]:  # noqa: ANN401 - a Case
+def _measured(bench: Bench, case: Case) -> dict[str, Any]:
     bench.tell(f"{case.name}: {case.title}")
     begun = time.monotonic()
     try:
@@ -95,7 +99,7 @@ def _arguments() -> argparse.Namespace:
     selection = parser.add_mutually_exclusive_group()
     selection.add_argument("--all", action="store_true", help="also run the cases that are not published")
     selection.add_argument("--cases", help=f"comma-separated cases or groups: {', '.join(_choices())}")
-    parser.add_argument("--pairs", type=int, help="number of rounds; by default 1, or 3 for a full run of a start case")
+    parser.add_argument("--pairs", type=int, help="number of rounds; by default 3 for the most quoted cases, else 1")
     parser.add_argument("--release", default=LAST_RELEASE, help="git revision to compare costs with, or '' for none")
     parser.add_argument("--out", type=Path, help="path of the JSON results file")
     return parser.parse_args()

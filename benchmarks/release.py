@@ -10,7 +10,7 @@ from zipfile import ZipFile
 from benchmarks.contestant import Unavailable
 
 ROOT = Path(__file__).parents[1]
-LAST_RELEASE = "de950d6d"
+LAST_RELEASE = "1bd85770"
 
 
 def export(revision: str, cache: Path) -> Path:

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.figures import NOT_MEASURED, Spread, figure_at, in_each_round, number, ratios
+from benchmarks.figures import NOT_MEASURED, Spread, in_each_round, number, ratios
 from benchmarks.templating import TEMPLATES, cases_in, filled
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-Pair = tuple[float, float, Spread | None]
+Pair = tuple[float, float, Spread]
 """Two figures, and their ratio in each round."""
 
 Reader = Callable[[dict[str, Any]], Pair]
@@ -37,14 +37,9 @@ class Row:
 def _figures(first: str, second: str) -> Reader:
     def read(case: dict[str, Any]) -> Pair:
         ours, theirs = in_each_round(case, first), in_each_round(case, second)
-        ratio = ratios(ours, theirs) if all(theirs) else None
-        return Spread.of(ours).median, Spread.of(theirs).median, ratio
+        return Spread.of(ours).median, Spread.of(theirs).median, ratios(ours, theirs)
 
     return read
-
-
-def _counts(first: str, second: str) -> Reader:
-    return lambda case: (figure_at(case, first), figure_at(case, second), None)
 
 
 def _median(cell: str) -> float:
@@ -65,13 +60,8 @@ def _beside_celery(label: str, name: str, better: int) -> Row:
     return Row(label, f"dispatcher-{name}", _figures(f"{name}/outbox", f"{name}/celery"), better)
 
 
-def _fleet(label: str, name: str, figure: str, better: int) -> Row:
-    return Row(label, f"fleet-{name}", _figures(f"task/{figure}", f"celery/{figure}"), better)
-
-
-def _alone(label: str, name: str, path: str) -> Row:
-    """Return a row for a table that has only one column of figures."""
-    return Row(label, f"fleet-{name}", _figures(path, path))
+def _fleet(label: str, name: str) -> Row:
+    return Row(label, f"fleet-{name}", _figures("task/cpu", "celery/cpu"), LOWER)
 
 
 def _cost(label: str, case: str, figure: str) -> Row:
@@ -82,12 +72,16 @@ def _sizing(label: str, case: str, figure: str) -> Row:
     return Row(label, case, _figures(f"outbox/{figure}", f"outbox/{figure}"))
 
 
-def _output(label: str, path: str) -> Row:
-    return Row(label, "output", _figures(path, path))
+def _long(label: str, name: str) -> Row:
+    return Row(label, "long-growth", _figures(f"sync/{name}", f"async/{name}"))
 
 
-def _beside_batch(label: str, other: str, ours: str = "batch") -> Row:
-    return Row(label, "batches", _figures(ours, other), HIGHER)
+def _release(label: str, figure: str) -> Row:
+    return Row(label, "cost-busy", _figures(f"outbox/{figure}", f"release/{figure}"), LOWER)
+
+
+def _beside_batch(label: str, other: str) -> Row:
+    return Row(label, "batches", _figures("batch", other), HIGHER)
 
 
 def _beside_dbos(label: str, ours: str, theirs: str) -> Row:
@@ -98,12 +92,11 @@ _DJANGO = "django-celery-outbox"
 _TUNED = f"{_DJANGO}-tuned"
 
 _TASKS = (
-    _beside_celery("Backlog of 100 ms tasks, 32 processes, tasks/s", "backlog-32", HIGHER),
     _beside_celery("Backlog of 100 ms tasks, 4 workers of 8 processes, tasks/s", "backlog-4x8", HIGHER),
     _beside_celery("Backlog of no-op tasks, tasks/s", "backlog-noop", HIGHER),
+    _beside_celery("No-op tasks that one process sends in a loop, tasks/s", "tasks-single", HIGHER),
     _beside_celery("Duration of `delay()`, ms", "call", LOWER),
     _beside_celery("Call to start, 8 idle processes, ms", "start-idle", LOWER),
-    _beside_celery("The same at 60 tasks/s, ms", "start-loaded", LOWER),
     _beside_celery("Worker memory (PSS), 16 processes, MB", "memory", LOWER),
     Row("Chord of 1,000 tasks, seconds", "chords", _figures("durable", "Celery"), LOWER),
     Row(
@@ -112,26 +105,6 @@ _TASKS = (
         _figures("first call/outbox", "first call/bare Celery"),
         LOWER,
     ),
-)
-_SERIAL = (
-    _beside_celery("100 ms tasks, 32 processes", "tasks-32", HIGHER),
-    _beside_celery("100 ms tasks, 4 workers of 8 processes", "tasks-4x8", HIGHER),
-    _beside_celery("No-op tasks", "tasks-single", HIGHER),
-    _beside_celery("Events for 100 ms bots, 16 processes", "bots-16", HIGHER),
-    _beside_celery("Events for no-op bots", "events-single", HIGHER),
-)
-_START = (
-    Row("8 idle processes, median", "start-floor", _figures("outbox", "celery"), LOWER),
-    Row("The same with bare PyMongo in place of the outbox", "start-floor", _figures("pymongo", "celery"), LOWER),
-    *(
-        Row(f"{rate} calls/s, {label}", "start", _figures(f"{rate}/outbox/{name}", f"{rate}/celery/{name}"), LOWER)
-        for rate in (60, 100)
-        for name, label in (("p50", "median"), ("p99", "99th percentile"))
-    ),
-)
-_TEMPORAL = tuple(
-    Row(label, "steps-temporal", _figures("rates/outbox", f"rates/{name}"), HIGHER)
-    for name, label in (("temporal", "Steps as activities"), ("temporal-local", "Steps as local activities"))
 )
 _COST = (
     _cost("An idle worker and its share of MongoDB, CPU ms/s", "cost-idle", "idle"),
@@ -145,24 +118,11 @@ _SIZING = (
     _sizing("CPU ms/s per idle worker, with 8 workers", "cost-idle", "idle_mongodb"),
     _sizing("CPU for an application's insert with 8 idle workers, relative to none", "cost-idle", "write_ratio"),
 )
-_FLEET = (
-    _fleet("1 worker, tasks/s", "1", "rate", NEITHER),
-    _fleet("16 workers, tasks/s", "16", "rate", NEITHER),
-    _fleet("1 worker, CPU ms per task", "1", "cpu", LOWER),
-    _fleet("16 workers, CPU ms per task", "16", "cpu", LOWER),
-)
-_COMMANDS = (
-    _alone("A task, 1 worker", "1", "task/commands"),
-    _alone("A task, 16 workers", "16", "task/commands"),
-    _alone("A task with `concurrency=8`, 1 worker", "1", "limited/commands"),
-    _alone("A task with `concurrency=8`, 16 workers", "16", "limited/commands"),
-    _alone("An event and its bot, 1 worker", "1", "bot/commands"),
-    _alone("An event and its bot, 16 workers", "16", "bot/commands"),
-    _alone("Each of 8 idle workers, per second", "idle", "idle/commands"),
-)
-_LOSSES = (
-    Row("Lost", "task-losses", _counts("durable/lost", "celery/lost"), LOWER),
-    Row("Finished twice", "task-losses", _counts("durable/repeated", "celery/repeated"), LOWER),
+_RELEASE = (_release("CPU ms per task", "cpu"), _release("MongoDB commands per task", "commands"))
+_FLEET = (_fleet("1 worker", "1"), _fleet("16 workers", "16"))
+_NO_BROKER = (
+    Row("Idle workers", "fleet-alone", _cells(0, 2, 1, "idle"), LOWER),
+    Row("30 tasks/s", "fleet-alone", _cells(1, 2, 1, "busy"), LOWER),
 )
 _SQL = (
     Row(
@@ -183,12 +143,16 @@ _STEPS = (
     _beside_dbos("Prefork pool, tuned DBOS", "outbox", "dbos-tuned"),
     _beside_dbos("Thread pool, tuned DBOS", "outbox-threads", "dbos-tuned"),
 )
+_LONG = (
+    _long("kB to and from MongoDB for a wait, after 200 results of 20 KB", "kb"),
+    _long("CPU for that wait, relative to one after 20 such results", "large"),
+    _long("CPU for a wait after 1,950 small steps, relative to one after 20", "small"),
+)
 _BATCHES = (
     _beside_batch("A batch task, against single durable tasks", "single"),
     _beside_batch("Against celery-batches", "celery-batches"),
     _beside_batch("Against dramatiq", "dramatiq-redis-everysec"),
     _beside_batch("Against PgQueuer", "pgqueuer"),
-    _beside_batch("A batch bot, against a single bot", "single-bot", "batch-bot"),
 )
 _ASYNC = (
     Row("Against taskiq, tasks/s", "coroutines", _figures("outbox", "taskiq"), HIGHER),
@@ -196,19 +160,7 @@ _ASYNC = (
     Row("Against taskiq, worker's MB", "coroutines", _figures("megabytes/outbox", "megabytes/taskiq"), LOWER),
     Row("Against arq, worker's MB", "coroutines", _figures("megabytes/outbox", "megabytes/arq"), LOWER),
 )
-_AWAITING = (
-    Row("From `adelay` to the start", "awaiting", _counts("start", "start")),
-    Row("From the end to the return of `aget`", "awaiting", _counts("return", "return")),
-)
-_OUTPUT = (
-    _output("Documents stored a second, one writer", "one-writer/documents"),
-    _output("Median delay, one writer, s", "one-writer/delay"),
-    _output("Median delay, 8 writers of one stream, s", "eight-writers/delay"),
-    _output("Commands a second, 1,000 readers of one stream", "one-stream/commands"),
-    _output("Commands a second, 1,000 readers of 1,000 streams", "many-streams/commands"),
-)
 _EVENTS = (
-    _beside_celery("Backlog of 100 ms bots, 16 processes, events/s", "backlog-bots", HIGHER),
     _beside_celery("Backlog of no-op bots, events/s", "backlog-events", HIGHER),
     _beside_celery("Event to bot start, 8 idle processes, ms", "start-event", LOWER),
     Row("Deleting an observed row, ms", "postgres", _cells(0, 1, 2, "delete"), LOWER),
@@ -217,33 +169,32 @@ _EVENTS = (
 
 TABLES = {
     "tasks": (("Workload", _OURS, "Celery", "Ratio"), _TASKS),
-    "start": (("Call to start, ms", _OURS, "Celery", "Ratio"), _START),
-    "serial": (("Sent and finished per second", _OURS, "Celery", "Ratio"), _SERIAL),
     "sizing": (("Load on MongoDB", "Measured"), _SIZING),
     "cost": (("Workload", _OURS, "Celery", "Ratio"), _COST),
-    "fleet": (("30 tasks/s offered", _OURS, "Celery", "Ratio"), _FLEET),
-    "commands": (("Work", "MongoDB commands"), _COMMANDS),
-    "losses": (("Tasks", _OURS, "Celery"), _LOSSES),
+    "release": (("100 tasks/s", "This release", "The last release", "Ratio"), _RELEASE),
+    "fleet": (("CPU ms per task", _OURS, "Celery", "Ratio"), _FLEET),
+    "alone": (("Call to start, ms", "No broker", "Redis", "Ratio"), _NO_BROKER),
     "sql": (("Workload", _OURS, _DJANGO, "Ratio"), _SQL),
     "steps": (("Workflows/s", _OURS, "DBOS", "Ratio"), _STEPS),
-    "temporal": (("Workflows/s", _OURS, "Temporal", "Ratio"), _TEMPORAL),
+    "long": (("Long workflow", "Synchronous", "Async"), _LONG),
     "batches": (("No-op jobs/s", _OURS, "Other", "Ratio"), _BATCHES),
     "async": (("Coroutines of 1 s", _OURS, "Other", "Ratio"), _ASYNC),
-    "awaiting": (("One task on an idle worker", "ms"), _AWAITING),
-    "output": (("Output", "Measured"), _OUTPUT),
     "events": (("Workload", _OURS, "Baseline", "Ratio"), _EVENTS),
 }
 """The columns and rows of each block of the page."""
 
-IN_TABLES = frozenset({"pages", *(row.case for _, rows in TABLES.values() for row in rows)})
+IN_TABLES = frozenset(row.case for _, rows in TABLES.values() for row in rows)
 SHOWN = IN_TABLES.union(*map(cases_in, TEMPLATES.values()))
 """The cases that the page and the README show."""
+
+MOST_QUOTED = cases_in(TEMPLATES["headlines"]) | {row.case for row in _STEPS}
+"""The cases that are measured in three rounds, because one round can be off by a third."""
 
 
 def summary(cases: dict[str, Any]) -> dict[str, str]:
     """Return the Markdown of each block that has figures."""
     tables = {name: _table(columns, rows, cases) for name, (columns, rows) in TABLES.items()}
-    return {**tables, **filled(cases), "pages": _pages(cases.get("pages", {}))}
+    return tables | filled(cases)
 
 
 def _table(columns: Sequence[str], rows: Sequence[Row], cases: dict[str, Any]) -> str:
@@ -260,38 +211,18 @@ def _compared(row: Row, case: dict[str, Any]) -> list[str]:
         first, second, ratio = row.read(case)
     except LookupError:
         return [NOT_MEASURED, "", ""]
-    cells = [f"{value:,}" if isinstance(value, int) else number(value) for value in (first, second)]
-    leads = [row.better * (value - 1) for value in ratio.values] if ratio else [row.better * (first - second)]
+    cells = [number(first), number(second)]
+    leads = [row.better * (value - 1) for value in ratio.values]
     if min(leads) > 0:
         cells[0] = f"**{cells[0]}**"
     elif max(leads) < 0:
         cells[1] = f"**{cells[1]}**"
-    return [*cells, _ratio(ratio) if ratio else ""]
+    return [*cells, _ratio(ratio)]
 
 
 def _ratio(ratio: Spread) -> str:
     median, least, most = (number(value, 2 if value < 1 else 3) for value in (ratio.median, ratio.least, ratio.most))
     return f"{median} ({least}–{most})" if len(ratio.values) > 1 else median  # noqa: RUF001 - a range
-
-
-def _pages(case: dict[str, Any]) -> str:
-    if not case.get("tables"):
-        return f"Flower's pages and the commands were {NOT_MEASURED}."
-    table = case["tables"][0]
-    stored = table["title"].split()[0]
-    page, page_ms = _slowest(table, "`/")
-    command, command_ms = _slowest(table, "`outbox")
-    return (
-        f"With {stored} stored tasks, the slowest page of Flower's Outbox tab is {page}, at {page_ms} ms.\n"
-        f"The slowest command that inspects them is {command}, at {command_ms} ms without Python's start."
-    )
-
-
-def _slowest(table: dict[str, Any], prefix: str) -> tuple[str, str]:
-    """Return the name and the time of the slowest row whose name begins with `prefix`."""
-    times = {row[0]: _median(row[1]) for row in table["rows"] if row[0].startswith(prefix)}
-    name = max(times, key=times.__getitem__)
-    return name, number(times[name])
 
 
 def _line(cells: Sequence[str]) -> str:

@@ -1,7 +1,8 @@
 """Fill the Markdown files of benchmarks/templates with figures. Each is the block of that name in a page.
 
 `{cost-busy/outbox/cpu}` stands for the median of the figure `outbox/cpu` of the case `cost-busy`, with three
-significant digits. `{cost-busy/outbox/cpu;1}` has one decimal place instead.
+significant digits. `{cost-busy/outbox/cpu;1}` has one decimal place instead. A figure from several rounds is followed
+by its range.
 """
 
 from __future__ import annotations
@@ -9,10 +10,9 @@ from __future__ import annotations
 import re
 from functools import partial
 from pathlib import Path
-from statistics import median
 from typing import Any
 
-from benchmarks.figures import NOT_MEASURED, in_each_round, number
+from benchmarks.figures import NOT_MEASURED, Spread, in_each_round, number
 
 PLACEHOLDER = re.compile(r"\{(?P<case>[\w-]+)/(?P<path>[^;}]+)(?:;(?P<decimals>\d))?\}")
 TEMPLATES = {path.stem: path.read_text("utf-8") for path in sorted(Path(__file__).with_name("templates").glob("*.md"))}
@@ -34,8 +34,11 @@ def filled(cases: dict[str, Any]) -> dict[str, str]:
 
 def _figure(cases: dict[str, Any], placeholder: re.Match[str]) -> str:
     try:
-        value = median(in_each_round(cases[placeholder["case"]], placeholder["path"]))
+        spread = Spread.of(in_each_round(cases[placeholder["case"]], placeholder["path"]))
     except LookupError:
         return NOT_MEASURED
     decimals = placeholder["decimals"]
-    return f"{value:,.{decimals}f}" if decimals else number(value)
+    median, least, most = (
+        f"{value:,.{decimals}f}" if decimals else number(value) for value in (spread.median, spread.least, spread.most)
+    )
+    return median if least == most else f"{median} ({least}\N{EN DASH}{most})"

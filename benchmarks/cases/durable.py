@@ -5,11 +5,12 @@ from __future__ import annotations
 import statistics
 import time
 from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING
 
 import redis
 
-from benchmarks.bench import Case, Outcome, Table
+from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.comparing import Workload, compare_all, rate
 from benchmarks.everyday_pool import pool
 from benchmarks.figures import Spread, number
@@ -66,28 +67,34 @@ def _megabytes_after_work(system: Pool) -> float:
 def losses(bench: Bench) -> Outcome:
     """Kill the worker and empty the broker once 300 tasks have finished, then start another worker.
 
-    The faults are `kill -9` and `FLUSHALL`, once for each system. `make demo-crash` runs this case.
+    The faults are `kill -9` and `FLUSHALL`, once for each system in a round. `make demo-crash` runs this case.
     """
-    figures = {}
-    for name in ("celery", "durable"):
-        with bench.folder(name) as folder, pool(name, folder, (4,), effect_lease=f"{LEASE_S}s") as system:
-            system.send(CRASH_TASKS, 0.05)
-            system.wait(count=300)
-            system.workers[0].kill()
-            with redis.Redis.from_url(system.broker_url) as broker:
-                broker.flushall()
-            if len(system.records("finished")) == CRASH_TASKS:
-                raise RuntimeError("all tasks finished before the faults")
-            system.add_workers(4)
-            recovered = time.time() + 40  # Longer than a lease plus a sweep.
-            while time.time() < max(recovered, system.wait(count=1) + 6):
-                time.sleep(0.5)
-            runs = Counter(job for job, _ in system.records("finished"))
-        figures[name] = {"lost": CRASH_TASKS - len(runs), "repeated": runs.total() - len(runs)}
-    if figures["durable"]["lost"]:
+    found = interleaved(bench, [(name, partial(_crash, bench, name)) for name in ("celery", "durable")])
+    figures = {
+        name: {kind: [counts[kind] for counts in rounds] for kind in ("lost", "repeated")}
+        for name, rounds in found.items()
+    }
+    if any(figures["durable"]["lost"]):
         raise RuntimeError(f"durable tasks were lost: {figures}")
-    rows = [[name, *map(str, counts.values())] for name, counts in figures.items()]
+    rows = [[name, *map(str, counts.values())] for name, rounds in found.items() for counts in rounds]
     return Outcome(figures, [Table("1,000 tasks of 50 ms, 4 processes", ("tasks", "lost", "finished twice"), rows)])
+
+
+def _crash(bench: Bench, name: str) -> dict[str, int]:
+    with bench.folder(name) as folder, pool(name, folder, (4,), effect_lease=f"{LEASE_S}s") as system:
+        system.send(CRASH_TASKS, 0.05)
+        system.wait(count=300)
+        system.workers[0].kill()
+        with redis.Redis.from_url(system.broker_url) as broker:
+            broker.flushall()
+        if len(system.records("finished")) == CRASH_TASKS:
+            raise RuntimeError("all tasks finished before the faults")
+        system.add_workers(4)
+        recovered = time.time() + 40  # Longer than a lease plus a sweep.
+        while time.time() < max(recovered, system.wait(count=1) + 6):
+            time.sleep(0.5)
+        runs = Counter(job for job, _ in system.records("finished"))
+    return {"lost": CRASH_TASKS - len(runs), "repeated": runs.total() - len(runs)}
 
 
 def repeats(bench: Bench) -> Outcome:

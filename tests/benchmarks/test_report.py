@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks import report
 from benchmarks.cases.all import CASES
-from benchmarks.figures import NOT_MEASURED, Spread
+from benchmarks.figures import NOT_MEASURED, Spread, in_each_round
 from benchmarks.provenance import run_of, versions
 from benchmarks.report import PAGE, README, STORED, blocks, pages
 from benchmarks.summary import IN_TABLES, SHOWN, summary
@@ -77,16 +77,22 @@ def test_a_whole_run_replaces_every_figure_and_machine(tmp_path: Path, monkeypat
     page, readme = report.PAGE.read_text("utf-8"), report.README.read_text("utf-8")
     assert re.findall(r"\d{4}-\d\d-\d\d", page) == ["2030-01-02"]
     assert "| Call to start | 1,234 |" in page
-    assert "| Duration of `delay()` | 1,234.0 ms | 1,234.0 ms |" in readme
+    assert "| Duration of `delay()`, ms | 1,234.0 | 1,234.0 |" in readme
     assert not re.search(rf"[{{}}]|{NOT_MEASURED}", page)
 
 
 def test_a_template_waits_for_all_its_cases_and_names_a_missing_figure() -> None:
-    trips = {"distance-trips": case({"outbox": {"Call to start": [1.0, 2.0, 9.0]}})}
-    assert filled(trips) == {}
-    text = filled(trips | {"distance-busy": case({})})["distance"]
-    assert "| Call to start | 2 |" in text
-    assert f"| `step.call` in 96 tenants | {NOT_MEASURED} |" in text
+    share = {"limits-share": case({"whole limit": [1.0, 2.0, 9.0]})}
+    assert filled(share) == {}
+    text = filled(share | {f"limits-{name}": case({}) for name in ("parking", "passing", "middle")})["limits"]
+    assert f"| 2.00 (1.00\N{EN DASH}9.00); {NOT_MEASURED}; {NOT_MEASURED} |" in text
+
+
+def test_the_most_quoted_figures_are_published_from_three_rounds() -> None:
+    cases = stored()["cases"]
+    assert len(in_each_round(cases["steps-dbos"], "rates/outbox")) == 3
+    for placeholder in PLACEHOLDER.finditer(TEMPLATES["headlines"]):
+        assert len(in_each_round(cases[placeholder["case"]], placeholder["path"])) == 3
 
 
 def test_the_page_shows_only_cases_that_exist() -> None:
