@@ -13,6 +13,7 @@ from typing import Any
 from benchmarks.bench import Table
 from benchmarks.cases.limits import WORKLOADS
 from benchmarks.figures import number, ratios
+from benchmarks.release import LAST_RELEASE
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +86,6 @@ def _cost_against(other: str, case: str, name: str) -> Callable[[dict[str, Any]]
 
 
 _RELEASE_0_5 = "d658bd70"
-_RELEASE_0_6 = "de950d6d"
 
 
 def _start_against(release: str, rate: int, name: str) -> Callable[[dict[str, Any]], float]:
@@ -163,7 +163,7 @@ TASK_COMMANDS, ADDED_COMMANDS, EVENT_COMMANDS, IDLE_COMMANDS = 7, 4, 12, 3
 TARGETS = (
     *(Target(f"must: {what}", None, must, find) for what, must, _, find in _COSTS),
     *(Target(f"aim: {what}", None, aim, find) for what, _, aim, find in _COSTS),
-    Target("must: 100 random calls/s: CPU per task vs 0.6.0", None, 1.1, _start_against(_RELEASE_0_6, 100, "cpu")),
+    Target("must: 100 random calls/s: CPU per task vs 0.7.0", None, 1.1, _start_against(LAST_RELEASE, 100, "cpu")),
     Target("aim: CPU to start a sender, against Celery", None, 1.4, _figure("sender", "first call", "ratio", "median")),
     Target("aim: duration of a call, against Celery", None, 1.5, _row("call")),
     Target("ms to start a burst on long-idle workers", None, 500, _figure("waking-healthy", "burst", "most")),
