@@ -8,12 +8,10 @@ import zlib
 
 SLOWEST = (
     "acceptance/test_features.py",
-    "typing/test_examples.py",
     "simulation/test_crash_matrix.py",
     "architecture/test_public_api.py",
     "acceptance/test_end_to_end.py",
     "django/test_project.py",
-    "simulation/test_deploy_model.py",
     "tasks/test_behaviour.py",
     "tasks/test_checks_on_workers.py",
 )

@@ -284,6 +284,7 @@ def test_an_event_that_both_releases_subscribe_to_runs(seed):
 
 
 @pytest.mark.varied
+@pytest.mark.long
 @pytest.mark.promise("T28", "E74")
 @pytest.mark.parametrize("seed", seeds())
 def test_work_runs_once_on_time_and_in_its_own_service(seed):

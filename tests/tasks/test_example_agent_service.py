@@ -36,7 +36,6 @@ def test_the_guide_shows_the_code_of_the_example():
     assert [part for part in parts if part not in source] == []
 
 
-@pytest.mark.quick
 def test_its_own_tests_pass(tmp_path, mongo_server):
     folder = shutil.copytree(EXAMPLE, tmp_path / "example")
     fixture = f"\n@pytest.fixture\ndef outbox_mongo_url():\n    return {mongo_server.url!r}\n"

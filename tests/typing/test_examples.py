@@ -13,6 +13,8 @@ import pytest
 from tests.acceptance.stack import ROOT
 from tests.typing.blocks import modules_of, pages
 
+pytestmark = pytest.mark.long
+
 MARK = "# A type error."
 MANUAL = pages()
 WRONG = {"wrong_page.md": Path(__file__).with_name("wrong_page.md.txt").read_text()}
@@ -63,7 +65,7 @@ def pyright(folder):
             yield found["file"], found["range"]["start"]["line"] + 1, found["message"]
 
 
-@pytest.fixture(scope="module", params=[mypy, pytest.param(pyright, marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=[mypy, pyright])
 def errors(request, tmp_path_factory):
     """One checker's messages by page and line. It runs once for all pages, because it is slow to start."""
     folder = tmp_path_factory.mktemp("examples")
