@@ -7,13 +7,13 @@ which process gets it, so each file runs exactly once, after the same files in e
 import zlib
 
 SLOWEST = (
-    "acceptance/test_features.py",
-    "simulation/test_crash_matrix.py",
-    "architecture/test_public_api.py",
-    "acceptance/test_end_to_end.py",
     "django/test_project.py",
+    "acceptance/test_features.py",
     "tasks/test_behaviour.py",
     "tasks/test_checks_on_workers.py",
+    "architecture/test_public_api.py",
+    "simulation/test_crash_matrix.py",
+    "acceptance/test_end_to_end.py",
 )
 """The processes take these files in turn and run them first, so that all finish at about the same time."""
 

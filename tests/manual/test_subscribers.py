@@ -24,11 +24,13 @@ def run_shop(folder, *blocks):
     return done.stdout
 
 
+@pytest.mark.long
 def test_both_subscribers_run(tmp_path):
     printed = run_shop(tmp_path, block_with("assert_delivered"))
     assert sorted(printed.splitlines()) == ["Confirmation for customer@example.com", "Stock reserved for order 17"]
 
 
+@pytest.mark.long
 def test_the_follower_clears_its_cache(tmp_path):
     definitions = block_with("def forget_page").partition("\nwith ")[0]
     run_shop(tmp_path, definitions, block_with("drain_and_run_all"))
