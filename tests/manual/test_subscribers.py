@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from tests.manual.programs import ROOT, programs_of
 
 GUIDE = "docs/events/tasks.md"
