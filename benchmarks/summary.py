@@ -188,7 +188,7 @@ SHOWN = IN_TABLES.union(*map(cases_in, TEMPLATES.values()))
 """The cases that the page and the README show."""
 
 MOST_QUOTED = cases_in(TEMPLATES["headlines"]) | {row.case for row in _STEPS}
-"""The cases that are measured in three rounds, because one round can be off by a third."""
+"""The cases that are measured in three rounds, so that each is published with its range."""
 
 
 def summary(cases: dict[str, Any]) -> dict[str, str]:

@@ -33,6 +33,9 @@ class WorkflowReads(Protocol):
     def unsuccessful_canvases(self, tenant_id: str | None, root_ids: Sequence[str]) -> set[tuple[str, str]]:
         """Return the tenant and the root's id of each of these canvases that has a task which has not succeeded."""
 
+    def has_failure(self, tenant_id: str, key: str) -> bool:
+        """Return whether a task or a chord that has this key in `related` is failed."""
+
     def related_tasks(
         self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
     ) -> Sequence[StoredEffect]:

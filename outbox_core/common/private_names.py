@@ -148,6 +148,7 @@ USES = (
     Uses("pymongo.synchronous.aggregation", in_code="_performs_write"),
     Uses("pymongo.synchronous.change_stream", in_code="_cursor"),
     Uses("pymongo.synchronous.mongo_client:MongoClient", "_after_fork _checkout _get_topology _select_server"),
+    Uses("pymongo.asynchronous.mongo_client:AsyncMongoClient", "_retryable_write"),
     Uses("pymongo.synchronous.mongo_client:MongoClient", "_retry_internal _retryable_read _retryable_write"),
     Uses("pymongo.synchronous.mongo_client:MongoClient", "_conn_for_reads", "_topology"),
     Uses("pymongo.synchronous.mongo_client:MongoClient", "_get_bound_session", since="4.17"),

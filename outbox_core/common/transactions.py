@@ -8,6 +8,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
+    from outbox_core.common.checks import Checks
+
 
 class Transaction(Protocol):
     """An open transaction. Writes made with it become visible if and only if it commits."""
@@ -92,8 +94,8 @@ class Transactions(OwnTransactions, Protocol):
     def is_conflict(self, error: BaseException) -> bool:
         """Return whether a body's error means only that its transaction must be repeated. No I/O."""
 
-    def begin_async(self, client: object) -> AbstractAsyncContextManager[AsyncTransaction]:
-        """Like `begin`, on an application's client.
+    def begin_async(self, client: object, checks: Checks) -> AbstractAsyncContextManager[AsyncTransaction]:
+        """Like `begin`, on an application's client. `checks` reports the writes that lack the session.
 
         Raises InvalidInputError if that is not an asynchronous client of this store's cluster.
         """

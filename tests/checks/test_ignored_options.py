@@ -3,7 +3,7 @@
 import pytest
 from celery import Task
 
-from outbox_core import Batch, Match
+from outbox_core import Batch, Match, OutboxWarning
 from outbox_core.tasks.sending.foreign import _OF_CALLS, _OF_TASKS
 
 pytestmark = pytest.mark.promise("T29")
@@ -33,6 +33,14 @@ def shop(request, make_shop):
 def test_ignored_option_fires(shop, options, says):
     with shop.failing("ignored-option:shop.work", says):
         shop.task(**options)
+
+
+@pytest.mark.parametrize("name", ["time_limit", "soft_time_limit"])
+def test_a_time_limit_for_one_call_of_a_batch_only_warns(shop, name):
+    task = shop.task(batch=Batch(size=2), **{name: 60})
+    task.delay(1)
+    with pytest.warns(OutboxWarning, match="a whole batch.*unknown-call-option:shop.work"):
+        task.apply_async((1,), **{name: 5})
 
 
 def test_ignored_option_fires_for_retry_steps_without_a_durable_task(shop):

@@ -78,6 +78,13 @@ def test_a_task_that_refuses_the_signal_does_not_stop_the_others(service, monkey
     assert service.outbox.task("one").explanation.asked == ()
 
 
+@pytest.mark.parametrize("dry_run", [True, False])
+def test_a_revoked_task_is_not_counted_as_signalled(service, dry_run):
+    service.outbox.revoke("one")
+    report = service.outbox.find_tasks(*IDS).signal("review", dry_run=dry_run, **OPERATOR)
+    assert (report.settled, list(report.failures)) == (2, [service.row.effect_id])
+
+
 def test_tasks_that_were_called_after_the_count_are_left_alone(service):
     counted = send(service, dry_run=True)
     service.edit({"$set": {"created_at": counted.until}})

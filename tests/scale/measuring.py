@@ -54,7 +54,11 @@ def _create_profile(database):
     database.drop_collection("system.profile")
     try:
         database.create_collection("system.profile", capped=True, size=2**28)
-    except (CollectionInvalid, OperationFailure):
+    except CollectionInvalid:
+        return False
+    except OperationFailure as error:
+        if error.details["codeName"] != "NamespaceExists":
+            raise
         return False
     return True
 

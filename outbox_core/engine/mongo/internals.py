@@ -79,7 +79,7 @@ class Client(MongoClient[dict[str, Any]]):
         write = partial(super()._retryable_write, retryable, func, session, operation, *args, **kwargs)
         if self.around_write is None:
             return write()
-        return self.around_write(self, self._session_or_bound(session), operation, write)
+        return self.around_write(self, _session_or_bound(self, session), operation, write)
 
     def _retryable_read(
         self, func: Any, read_pref: Any, session: Any, operation: str, *args: Any, **kwargs: Any
@@ -98,12 +98,9 @@ class Client(MongoClient[dict[str, Any]]):
 
     def _before_command(self, session: Any, operation: str) -> None:
         """Show `around_write` a command for which the application has chosen no session."""
-        chosen = self._session_or_bound(session)
+        chosen = _session_or_bound(self, session)
         if self.around_write is not None and (chosen is None or getattr(chosen, "_implicit", False)):
             self.around_write(self, None, operation, lambda: None)
-
-    def _session_or_bound(self, session: Any) -> Any:
-        return self._get_bound_session() if session is None and hasattr(MongoClient, "_get_bound_session") else session
 
     @contextmanager
     def _checkout(self, server: Any, session: Any) -> Iterator[Any]:  # type: ignore[override]
@@ -117,6 +114,20 @@ class Client(MongoClient[dict[str, Any]]):
         """Keep the parent's topology alive: gevent's monkey patch fails on the dead weak proxies to it."""
         self._inherited = (*self._inherited, self._topology)
         super()._after_fork()
+
+
+def before_async_writes(client: Any, before: Callable[[object, object, str], None]) -> None:
+    """Call `before(client, session, operation)` before each write of an application's AsyncMongoClient."""
+
+    def write(retryable: Any, func: Any, session: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        before(client, _session_or_bound(client, session), operation)
+        return type(client)._retryable_write(client, retryable, func, session, operation, *args, **kwargs)
+
+    client._retryable_write = write
+
+
+def _session_or_bound(client: Any, session: Any) -> Any:
+    return client._get_bound_session() if session is None and hasattr(MongoClient, "_get_bound_session") else session
 
 
 def options_of(session: object) -> object:

@@ -27,6 +27,7 @@ from outbox_core.engine.mongo.errors import (
 )
 from outbox_core.engine.mongo.internals import TransactionEnd, is_committed, is_starting, noting_refusals
 from outbox_core.engine.mongo.sessions import in_thread, transaction_options, unwrapped
+from outbox_core.engine.mongo.write_checks import check_async_writes
 from outbox_core.engine.run.replaying import refuse_replayed_write
 from outbox_core.errors import (
     ContentionError,
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from pymongo.collection import Collection
     from pymongo.database import Database
 
+    from outbox_core.common.checks import Checks
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
@@ -186,7 +188,7 @@ class MongoTransactions:
         return conflict_in(error) is not None
 
     @asynccontextmanager
-    async def begin_async(self, client: object) -> AsyncIterator[AsyncMongoTransaction]:
+    async def begin_async(self, client: object, checks: Checks) -> AsyncIterator[AsyncMongoTransaction]:
         if not isinstance(client, pymongo.AsyncMongoClient):
             raise InvalidInputError(
                 f"client: expected a pymongo AsyncMongoClient, not a {type(client).__name__}; "
@@ -195,6 +197,7 @@ class MongoTransactions:
         with _conflicts_as_contention():
             async with client.start_session() as session:
                 await session.start_transaction(ReadConcern("snapshot"), DURABLE, Primary())
+                check_async_writes(session, checks)
                 transaction = AsyncMongoTransaction(self, session, self._limits)
                 try:
                     await transaction.validate()

@@ -1,4 +1,4 @@
-"""Check the writes that the application makes through the outbox's client, in the body of a transaction."""
+"""Check the writes that the application makes in the body of a transaction."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import inspect
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.engine.mongo.internals import Client
+from outbox_core.engine.mongo.internals import Client, before_async_writes
 from outbox_core.engine.run.batch_writes import note_batch_write
 from outbox_core.engine.run.replaying import refuse_replayed_write
 from outbox_core.engine.run.running import CheckedTransaction, current_transaction
@@ -14,6 +14,8 @@ from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from outbox_core.common.checks import Checks
 
 _CHANGES_OF_DATA = frozenset({"insert", "update", "delete", "findAndModify", "bulkWrite"})
 _STORE_PACKAGES = frozenset({"mongo", "store", "stores"})
@@ -32,14 +34,34 @@ def checked_write(client: object, session: object, operation: str, write: Callab
     if own_session is None or own_session.client is not client:
         return write()
     if session is None and not _is_called_by_store():
-        context = log_context()
-        name = context.get("bot") or context.get("consumer", "")
-        detail = f"{name or 'the body of a transaction'} writes to MongoDB without the session of its transaction"
-        transaction.checks.fail(Check.WRITE_WITHOUT_SESSION, name, detail, example=context.get("event_id", ""))
+        _note_missing_session(transaction.checks.fail)
     result = write()
     if session is own_session and _has_changed_data(operation, result):
         note_batch_write()
     return result
+
+
+def check_async_writes(session: Any, checks: Checks) -> None:  # noqa: ANN401
+    """Report the writes through this session's AsyncMongoClient that lack the session while it is the current one."""
+    session.outbox_checks = checks
+    before_async_writes(session.client, _check_async_write)
+
+
+def _check_async_write(client: object, session: object, operation: str) -> None:
+    """It never raises, because release 0.7.0 allows such a write in strict mode."""
+    holder = current_transaction.get()
+    if session is not None or operation not in _CHANGES_OF_DATA or not isinstance(holder, list):
+        return
+    for own in holder:
+        if hasattr(own, "outbox_checks") and own.client is client:
+            _note_missing_session(own.outbox_checks.report)
+
+
+def _note_missing_session(note: Callable[..., None]) -> None:
+    context = log_context()
+    name = context.get("bot") or context.get("consumer", "")
+    detail = f"{name or 'the body of a transaction'} writes to MongoDB without the session of its transaction"
+    note(Check.WRITE_WITHOUT_SESSION, name, detail, example=context.get("event_id", ""))
 
 
 def _is_called_by_store() -> bool:

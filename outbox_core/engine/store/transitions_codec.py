@@ -252,7 +252,7 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     if edge is REPLAY and values.failed_steps:
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT, "unreached"), "$$REMOVE")
     if values.from_start or (edge in (REPLAY, RERUN) and values.failed_steps):
-        fields[f"trace.{REPEATS}"] = "1"
+        fields |= {f"trace.{REPEATS}": "1", "last_group_size": "$$REMOVE"}
     if values.accept_changes:  # A claim would copy `waits_for`.
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT), "$$REMOVE")
         fields |= {"state": "$state", "not_before": {"$min": ["$not_before", NOW]}}

@@ -106,8 +106,8 @@ class StoredStep:
     """The ids of a call's tasks, until the call has a value."""
     digests: tuple[str, ...] = ()
     """A hash of the name and arguments of each of a call's tasks, until the call has a value."""
-    group_size: int = 0
-    """The number of members of a called group, until the call has a value. Release 0.7.0 does not store it."""
+    group_size: int | None = None
+    """The size of a called group, or 0 for a chord, until the call has a value. Release 0.7.0 does not store it."""
     arguments: str = ""
     """A hash of the arguments of its function or its signature; see `hash_arguments`."""
     argument_keys: str = ""
@@ -161,7 +161,7 @@ class StoredStep:
 
     def with_call_value(self, value: str) -> StoredStep:
         """Return the step of a call with its result, and without the fields that it needed only while it waited."""
-        return replace(self, value=value, call_id="", children=(), digests=(), group_size=0)
+        return replace(self, value=value, call_id="", children=(), digests=(), group_size=None)
 
 
 @dataclass(frozen=True)

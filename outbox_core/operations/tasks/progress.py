@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 _KEY_PREFIX = "celery-task-meta-"
 """Celery's prefix for the key of a task's state in a result backend."""
 
-_MAX_EARLIER = 1_000
 _FIELDS = (
     "tenant_id", "event_id", "state", "outcome", "done_at", "not_before", "attempts", "retries", "waits_for",
     "error_step", "progress", "erased", "revoked", "last_group_size",
@@ -36,8 +35,8 @@ class TaskProgress(NamedTuple):
     """What `outbox.progress` returns. `value` is what the task last passed to `set_progress`, or None.
 
     `step` is the step in which the task waits, or that has raised its error. `done` of the `total` members of its
-    latest called group have ended, with or without success. An empty group is ignored. Both are 0 if the task was
-    cancelled before the group had ended.
+    latest called group have ended, with or without success. Both are 0 for a chord, after an operator has restarted
+    the task, and if it was cancelled before the group had ended.
     """
 
     state: TaskState
@@ -74,12 +73,7 @@ def _members(store: Store, task: StoredEffect, state: TaskState) -> tuple[int, i
 
 def _of_replacement(store: Store, task: StoredEffect) -> TaskState:
     """Return the state of a task that a canvas has replaced, from the tasks and chords before the canvas's end."""
-    ids = [task.task_id]
-    earlier = store.workflows.related_tasks(task.tenant_id, ids, ["state"], _MAX_EARLIER)
-    chords = store.workflows.related_chords(task.tenant_id, ids, ["failed", "succeeded"], _MAX_EARLIER)
-    has_failed = any(one.state == State.FAILED for one in earlier)
-    has_failed |= any(chord.get("failed") and not chord.get("succeeded") for chord in chords)
-    return TaskState.FAILED if has_failed else TaskState.SUSPENDED
+    return TaskState.FAILED if store.workflows.has_failure(task.tenant_id, task.task_id) else TaskState.SUSPENDED
 
 
 def progress_of(store: Store, effects: Sequence[StoredEffect]) -> dict[str, str]:

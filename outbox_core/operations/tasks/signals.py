@@ -87,7 +87,7 @@ class Signaller:
         return report
 
     def _select(self, rows: Sequence[StoredEffect]) -> tuple[list[StoredEffect], SettleReport]:
-        """Return the tasks that have no signal with this id, and the counts of the others."""
+        """Return the tasks that can take the signal and do not have it, and the counts of the others."""
         names: dict[str, str] = {}
         for tenant_id, of_tenant in by_tenant(rows).items():
             names |= with_retries(self._runtime, partial(self._names_sent, self._store.tenant(tenant_id), of_tenant))
@@ -96,8 +96,11 @@ class Signaller:
             for effect_id, name in names.items()
             if name != self._signal.name
         }
-        report = SettleReport(taken=len(names) - len(refusals), failed=len(refusals), failures=refusals)
-        return [row for row in rows if row.effect_id not in names], report
+        taken = len(names) - len(refusals)
+        new = [row for row in rows if row.effect_id not in names]
+        refusals |= {row.effect_id: "it has been cancelled" for row in new if row.is_revoked}
+        report = SettleReport(taken=taken, failed=len(refusals), failures=refusals)
+        return [row for row in new if not row.is_revoked], report
 
     def _names_sent(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> dict[str, str]:
         """Return the name of each task's signal with this id. Only the audit log has one that is not delivered yet."""

@@ -82,6 +82,13 @@ class MongoWorkflows:
             found = [one["_id"] for one in self._database[EFFECTS].aggregate(pipeline, hint="related")]
         return {(stored_text(one, "tenant"), stored_text(one, "root")) for one in found}
 
+    def has_failure(self, tenant_id: str, key: str) -> bool:
+        related = {"related": key, "tenant_id": tenant_id}
+        if self._find(EFFECTS, {**related, "state": State.FAILED.value}, ["state"], "related", 1):
+            return True
+        has_failed = {"failed": True, "succeeded": {"$ne": True}}
+        return bool(self._find(CHORDS, {**related, **has_failed}, ["failed"], "related", 1))
+
     def related_tasks(
         self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
     ) -> Sequence[StoredEffect]:

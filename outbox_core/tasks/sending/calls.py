@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.utils.functional import maybe_list
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.ids import TASKS, as_id, is_built_in, require_event_id, require_id, task_bot_id
 from outbox_core.engine.keys.named import Named
@@ -64,9 +66,10 @@ RANK = "outbox_rank"
 IS_SENT = "outbox_is_sent"
 """An internal option that marks a call which has come as a message, so that no error can reach its sender."""
 
+_TIME_LIMITS = ("time_limit", "soft_time_limit")
 _KNOWN = frozenset({
     *_REQUEST_FIELDS, *_FOLLOW_ONS, *_PUBLISHING, *UNIQUE_OPTIONS,
-    "task_id", "tenant", "countdown", "eta", "expires", "retries", "headers", "time_limit", "soft_time_limit", "queue",
+    "task_id", "tenant", "countdown", "eta", "expires", "retries", "headers", *_TIME_LIMITS, "queue",
     "priority", "serializer", "add_to_parent", "result_cls", "task_type", "ordering_key", "chord", "durable", RANK,
     "periodic", "deadline", "undo", OWN_TAGS, HEADER_TAGS,
 })  # fmt: skip
@@ -303,10 +306,18 @@ def _check(task: DurableTask, tenant_id: str, options: Mapping[str, Any]) -> Non
         require_event_id(as_id(options["task_id"]), "task_id")
     if deadline_of(options) and task.outbox_flow.batch:
         raise InvalidInputError("deadline: one call of a batch cannot be terminated; pass expires")
+    if task.outbox_flow.batch and _has_own_time_limit(task, options):
+        detail = f"task {task.name}: a time limit applies to a whole batch, not to one call"
+        checks_of(task.app).report(Check.UNKNOWN_CALL_OPTION, task.name, detail)
     if "ordering_key" in options:
         task.outbox_flow.key(TASKS, options["ordering_key"])
     for name in _FOLLOW_ONS.keys() & options.keys():
         check_follow_ons(task.app, tenant_id, options[name])
+
+
+def _has_own_time_limit(task: DurableTask, options: Mapping[str, Any]) -> bool:
+    """Celery adds the task's limits to the options of each call."""
+    return any(options.get(name) and options[name] != getattr(task, name) for name in _TIME_LIMITS)
 
 
 def check_follow_ons(app: Any, tenant_id: str, given: Any) -> None:

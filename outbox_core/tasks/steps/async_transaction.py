@@ -34,7 +34,7 @@ async def transact_async(log: StepLog, step: StoredStep, body: Callable[[Any], o
         pauses = ConflictPauses(runtime)
         while True:
             try:
-                async with store.transactions.begin_async(client) as transaction:
+                async with store.transactions.begin_async(client, runtime.checks) as transaction:
                     value = await log.limited(step, _call_body)(log, step, body, transaction.session)
                     ended = log.with_value(step, value)
                     await _commit(log, ended, transaction)

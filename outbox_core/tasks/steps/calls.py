@@ -101,7 +101,9 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     ):
         result = chord(header, body, app=task.app).apply_async()
     children = tuple(dict.fromkeys(_task_ids(result.parent)))
-    size = _count_members(result.parent) if is_group else 0
+    size = 0 if isinstance(signature, chord) else None
+    if is_group:
+        size = _count_members(result.parent)
     return replace(
         step, call_id=call_id, chord_id=result.parent.id, children=children, digests=digests, group_size=size
     )

@@ -81,7 +81,8 @@ class SignalMethods(OutboxBase):
         A repeated `signal_id` adds nothing. `tenant` is needed only if several have this task id. Raises
         EffectNotFoundError for an unknown task, and InvalidInputError for a finished or cancelled one.
 
-        Returns True if the task has this signal, and False if a different one with its `signal_id` came first.
+        Returns True if the task has this signal, and False if a different one with its `signal_id` came first. Inside
+        a task, it also returns False while the recipient is being cancelled.
         Returns None if that is not known, as for a new signal in a transaction.
         """
         runtime = self.runtime
@@ -172,6 +173,8 @@ def send_signal(
         except InvalidInputError:
             if first := _accepted(tenant, recipient, signal, within):
                 return check_duplicate(*first)
+            if _is_cancelled(recipient) and current_attempt.get():  # A step that outlasts its caller must not fail.
+                return False
             raise
         if within is None and not earlier:
             _write(tenant, recipient, signal)
@@ -270,8 +273,13 @@ def _require_unfinished(recipient: Recipient) -> None:
         raise InvalidInputError(f"task {recipient.task_id} has finished, so it takes no signals")
     if recipient.state == State.FAILED:
         raise InvalidInputError(f"task {recipient.task_id} has failed; retry it before you send a signal")
-    if recipient.revoked and current_attempt.get() is None:  # A step that outlasts its cancelled caller must not fail.
+    if _is_cancelled(recipient):
         raise InvalidInputError(f"task {recipient.task_id} has been cancelled, so it takes no signals")
+
+
+def _is_cancelled(recipient: Recipient) -> bool:
+    """Return whether a task has been revoked, and no worker has ended it yet."""
+    return recipient.revoked and recipient.open and recipient.state != State.FAILED
 
 
 def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) -> None:

@@ -251,7 +251,7 @@ class StoredStepLog(StepLog):
     def _start_call(self, step: StoredStep, signature: Any) -> StoredStep:
         """Store a signature's tasks, or run the failed ones again, together with the step that waits for them."""
         if is_empty(signature):
-            return self.record(self.with_value(step, []))
+            return self.record(replace(self.with_value(step, []), group_size=0))
 
         failed = self._set_aside.get(step.key)
         if failed is None and self._may_suspend_with(signature):

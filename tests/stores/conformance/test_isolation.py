@@ -12,6 +12,7 @@ import pytest
 from outbox_core.admin.dead_letters import DeadFilter, LetterPosition
 from outbox_core.admin.operator_request import OperatorRequest, operator_request
 from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.common.checks import Checks
 from outbox_core.engine.keys.named import Named
 from outbox_core.engine.keys.staged import EVENTS_KEY, StagedKey
 from outbox_core.engine.model import states as lifecycle
@@ -181,7 +182,7 @@ def _in_transaction(store: TenantStore, call: Callable[[Any], object]) -> object
 
 def _begin_async(store: TenantStore, client: object) -> None:
     async def begin() -> None:
-        async with store.transactions.begin_async(client):
+        async with store.transactions.begin_async(client, Checks()):
             pass
 
     asyncio.run(begin())

@@ -10,7 +10,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import DuplicateKeyError, PyMongoError
 
-from outbox_core import InvalidInputError, Match
+from outbox_core import InvalidInputError, Match, OutboxWarning
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.mongo.transactions import MongoTransaction
@@ -99,6 +99,42 @@ def test_writes_calls_events_and_signals_commit_with_the_step_or_not_at_all(flow
     flows.work()
     assert (flows.result(result), flows.result(waiting), flows.ran("total"), heard) == (2, 2, [2], [1, 1])
     assert (shop.committed(), len(shop.bodies)) == ((1, 1), 2)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda rows, **options: rows.insert_one({}, **options),
+        lambda rows, **options: rows.insert_many([{}], **options),
+        lambda rows, **options: rows.update_one({}, {"$set": {"n": 1}}, **options),
+        lambda rows, **options: rows.find_one_and_delete({}, **options),
+    ],
+    ids=["insert_one", "insert_many", "update_one", "find_one_and_delete"],
+)
+def test_only_a_write_that_lacks_its_session_by_mistake_is_reported(flows, shop, monkeypatch, write):
+    async def flow(self, client):
+        rows = client[shop.rows.database.name].rows
+
+        async def body(session):
+            with flows.app.outbox.outside_transaction():
+                await write(rows)
+            await write(rows, session=session)
+            await flows.value.adelay("receipt")
+
+        await self.step.transaction("correct", body, client=client)
+        await write(rows)
+        before = len(findings)
+        await self.step.transaction("wrong", lambda _session: forgetful(rows), client=client)
+        return before
+
+    async def forgetful(rows):
+        await write(rows)
+
+    findings = []
+    monkeypatch.setattr(flows.app.outbox.runtime.checks, "on_failure", findings.append)
+    with pytest.warns(OutboxWarning, match=r"\[write-without-session:bill\]") as caught:
+        result = shop.run(flow)
+    assert (flows.result(result), len(findings), caught[0].filename) == (0, 1, __file__)
 
 
 def test_a_write_conflict_calls_the_body_again(flows, shop):

@@ -106,6 +106,32 @@ def test_the_count_of_a_group_stays_until_the_next_group(service, page):
     assert read(service) == ("succeeded", None, "", 3, 3)
 
 
+@pytest.mark.parametrize(
+    "build", [lambda _page: group(), lambda page: group(page.s(True)) | page.si(True)], ids=["empty group", "chord"]
+)
+def test_an_earlier_groups_count_is_not_shown_for_a_call_that_has_none(service, page, build):
+    def code(step):
+        step.call("first", group(page.s(False), page.s(False)), propagate=False)
+        step.call("second", build(page))
+        step.wait_for("go")
+
+    service.start(code)
+    assert read(service)[3:] == (0, 0)
+
+
+@pytest.mark.parametrize("restart", [{"from_start": True}, {"from_step": "first"}])
+def test_a_restart_forgets_the_count(service, page, restart):
+    def code(step):
+        step.run("first", int)
+        step.call("pages", group(page.s(False), page.s(False)), propagate=False)
+        raise LookupError
+
+    service.start(code)
+    assert read(service)[3:] == (2, 2)
+    service.outbox.find_tasks("one").change("retry", by="ada", why="fixed", **restart)
+    assert read(service)[3:] == (0, 0)
+
+
 def test_the_count_outlasts_the_move_of_its_step_to_a_page(service, page):
     def code(step):
         step.run("first", int)

@@ -210,7 +210,7 @@ def test_a_revoked_task_refuses_a_new_signal_before_a_worker_has_ended_it(flows)
         outbox.signal(waiting.id, "item", signal_id="second")
 
 
-def test_a_step_may_signal_its_caller_after_that_was_revoked(flows):
+def test_a_task_that_signals_a_revoked_call_is_told_without_failing(flows):
     outbox = flows.app.outbox
 
     @flows.app.task(name="reporter", shared=False)
@@ -224,7 +224,7 @@ def test_a_step_may_signal_its_caller_after_that_was_revoked(flows):
 
     caller.apply_async(task_id="caller")
     flows.work()
-    assert flows.ran("value") == [True]
+    assert flows.ran("value") == [False]
 
 
 def test_bad_signals_are_refused(flows):

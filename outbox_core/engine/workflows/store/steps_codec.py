@@ -128,7 +128,7 @@ def wait_fields(wait: Wait) -> dict[str, Any]:
 
 def _group_fields(step: StoredStep) -> dict[str, int]:
     """The task keeps the size of a group for its progress, because the step can fail or move to a page."""
-    return {"last_group_size": step.group_size} if step.group_size and not step.error else {}
+    return {} if step.group_size is None or step.error else {"last_group_size": step.group_size}
 
 
 def delivery_update(
