@@ -163,6 +163,7 @@ def test_a_crash_or_stall_at_a_call_keeps_every_guarantee_on_mongodb(
     note(request, MONGO, covered)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", [MEMORY, MONGO])
 def test_every_store_method_gets_a_fault_or_has_a_reason_for_its_exemption(
     request: pytest.FixtureRequest, store: str, twin_stage: TwinStage
