@@ -159,8 +159,8 @@ class Check(Enum):
     WRITE_WITHOUT_SESSION = (
         "write-without-session",
         Stage.CALL,
-        "The write commits at once, and is repeated after each conflict, retry or crash of the transactional task.",
-        "Pass `session=self.transaction.session`, or write inside `with outbox.outside_transaction():`.",
+        "The write commits at once, and is repeated after each conflict, retry or crash of the transaction.",
+        "Pass the transaction's session as `session=`, or write inside `with outbox.outside_transaction():`.",
     )
     FAILED_CALL_COMMITS = (
         "failed-call-commits",

@@ -45,7 +45,13 @@ from outbox_core.engine.store.effects_codec import call_fields
 from outbox_core.engine.store.sweep_codec import UNDO_CHECKED
 from outbox_core.engine.workflows.paths import OPEN_WAIT
 from outbox_core.engine.workflows.store.paths_codec import PATH_FIELDS, claimed_open_wait, path_fields
-from outbox_core.engine.workflows.store.steps_codec import PAGED, PAGED_FIELD, failed_steps_fields, wait_fields
+from outbox_core.engine.workflows.store.steps_codec import (
+    PAGED,
+    PAGED_FIELD,
+    failed_steps_fields,
+    forgotten_group_fields,
+    wait_fields,
+)
 from outbox_core.errors import BotOverstayedError, InvariantError
 
 if TYPE_CHECKING:
@@ -252,7 +258,8 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     if edge is REPLAY and values.failed_steps:
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT, "unreached"), "$$REMOVE")
     if values.from_start or (edge in (REPLAY, RERUN) and values.failed_steps):
-        fields |= {f"trace.{REPEATS}": "1", "last_group_size": "$$REMOVE"}
+        fields[f"trace.{REPEATS}"] = "1"
+        fields |= forgotten_group_fields(None if values.from_start else values.failed_steps)
     if values.accept_changes:  # A claim would copy `waits_for`.
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT), "$$REMOVE")
         fields |= {"state": "$state", "not_before": {"$min": ["$not_before", NOW]}}

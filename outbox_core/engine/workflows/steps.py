@@ -107,7 +107,7 @@ class StoredStep:
     digests: tuple[str, ...] = ()
     """A hash of the name and arguments of each of a call's tasks, until the call has a value."""
     group_size: int | None = None
-    """The size of a called group, or 0 for a chord, until the call has a value. Release 0.7.0 does not store it."""
+    """The size of a called group, or 0 for one inside a canvas, until the call has a value. 0.7.0 does not store it."""
     arguments: str = ""
     """A hash of the arguments of its function or its signature; see `hash_arguments`."""
     argument_keys: str = ""

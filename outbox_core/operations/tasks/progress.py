@@ -35,8 +35,8 @@ class TaskProgress(NamedTuple):
     """What `outbox.progress` returns. `value` is what the task last passed to `set_progress`, or None.
 
     `step` is the step in which the task waits, or that has raised its error. `done` of the `total` members of its
-    latest called group have ended, with or without success. Both are 0 for a chord, after an operator has restarted
-    the task, and if it was cancelled before the group had ended.
+    latest called group have ended, with or without success. Both are 0 for a group inside a chord or a chain, and if
+    the task was cancelled before the group had ended.
     """
 
     state: TaskState

@@ -119,9 +119,12 @@ class Signaller:
         refusals = {}
         for row in rows:
             try:
-                send_signal(self._store, self._runtime, tenant.tenant_id, row.task_id, signal, opened)
+                is_stored = send_signal(self._store, self._runtime, tenant.tenant_id, row.task_id, signal, opened)
             except (InvalidInputError, EffectNotFoundError) as error:
                 refusals[row.effect_id] = str(error)
+                continue
+            if is_stored is False:
+                refusals[row.effect_id] = "it has been cancelled, or has had another signal with this id"
                 continue
             request = replace(self._request, operation=_computed_id(row.effect_id, signal.signal_id))
             detail = {"signal": signal.name, "signal_id": signal.signal_id}

@@ -101,12 +101,18 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     ):
         result = chord(header, body, app=task.app).apply_async()
     children = tuple(dict.fromkeys(_task_ids(result.parent)))
-    size = 0 if isinstance(signature, chord) else None
-    if is_group:
-        size = _count_members(result.parent)
+    size = _group_size(signature, result.parent)
     return replace(
         step, call_id=call_id, chord_id=result.parent.id, children=children, digests=digests, group_size=size
     )
+
+
+def _group_size(signature: Any, result: Any) -> int | None:
+    """Return the `group_size` of a call's step."""
+    if isinstance(signature, group):
+        return _count_members(result)
+    parts = signature.tasks if signature.subtask_type == "chain" else [signature]
+    return 0 if any(isinstance(part, group | chord) for part in parts) else None
 
 
 def build_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) -> tuple[StoredStep, Sequence[NewTask]]:

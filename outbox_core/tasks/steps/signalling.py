@@ -173,8 +173,8 @@ def send_signal(
         except InvalidInputError:
             if first := _accepted(tenant, recipient, signal, within):
                 return check_duplicate(*first)
-            if _is_cancelled(recipient) and current_attempt.get():  # A step that outlasts its caller must not fail.
-                return False
+            if _is_cancelled(recipient) and current_attempt.get() and not is_late:
+                return False  # A called task that outlasts its cancelled caller must not fail.
             raise
         if within is None and not earlier:
             _write(tenant, recipient, signal)

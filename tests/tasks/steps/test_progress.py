@@ -107,7 +107,13 @@ def test_the_count_of_a_group_stays_until_the_next_group(service, page):
 
 
 @pytest.mark.parametrize(
-    "build", [lambda _page: group(), lambda page: group(page.s(True)) | page.si(True)], ids=["empty group", "chord"]
+    "build",
+    [
+        lambda _page: group(),
+        lambda page: group(page.s(True)) | page.si(True),
+        lambda page: page.s(True) | group(page.si(True), page.si(True)),
+    ],
+    ids=["empty group", "chord", "chain"],
 )
 def test_an_earlier_groups_count_is_not_shown_for_a_call_that_has_none(service, page, build):
     def code(step):
@@ -119,17 +125,20 @@ def test_an_earlier_groups_count_is_not_shown_for_a_call_that_has_none(service, 
     assert read(service)[3:] == (0, 0)
 
 
-@pytest.mark.parametrize("restart", [{"from_start": True}, {"from_step": "first"}])
-def test_a_restart_forgets_the_count(service, page, restart):
+@pytest.mark.parametrize(
+    ("restart", "size"), [({"from_start": True}, 0), ({"from_step": "first"}, 0), ({"from_step": "later"}, 2)]
+)
+def test_a_restart_forgets_the_count_only_with_its_step(service, page, restart, size):
     def code(step):
         step.run("first", int)
         step.call("pages", group(page.s(False), page.s(False)), propagate=False)
+        step.run("later", int)
         raise LookupError
 
     service.start(code)
     assert read(service)[3:] == (2, 2)
     service.outbox.find_tasks("one").change("retry", by="ada", why="fixed", **restart)
-    assert read(service)[3:] == (0, 0)
+    assert read(service)[3:] == (size, size)
 
 
 def test_the_count_outlasts_the_move_of_its_step_to_a_page(service, page):

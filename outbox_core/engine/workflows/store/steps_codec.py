@@ -77,7 +77,8 @@ def step_update(
     It is not a pipeline, which would cost more with each earlier step. It resets `attempts`, because a task that has
     stored a step has made progress since its earlier crashes.
     """
-    fields: dict[str, Any] = {f"steps.{position}": step_document(step), "attempts": 0, **_group_fields(step)}
+    fields: dict[str, Any] = {f"steps.{position}": step_document(step), "attempts": 0}
+    fields |= _group_fields(position, step)
     if path is not None:
         fields |= path_values(path)
     if retries and step.is_progress:
@@ -122,13 +123,22 @@ def wait_fields(wait: Wait) -> dict[str, Any]:
     fields: dict[str, Any] = {"waits_for": {"$literal": wait.target}} if wait.target else {}
     if wait.new_step is not None:
         position, step = wait.new_step
-        fields |= {f"steps.{position}": {"$literal": step_document(step)}, "attempts": 0, **_group_fields(step)}
+        fields |= {f"steps.{position}": {"$literal": step_document(step)}, "attempts": 0}
+        fields |= _group_fields(position, step)
     return fields
 
 
-def _group_fields(step: StoredStep) -> dict[str, int]:
+def _group_fields(position: int, step: StoredStep) -> dict[str, int]:
     """The task keeps the size of a group for its progress, because the step can fail or move to a page."""
-    return {} if step.group_size is None or step.error else {"last_group_size": step.group_size}
+    if step.group_size is None or step.error:
+        return {}
+    return {"last_group_size": step.group_size, "last_group_position": position}
+
+
+def forgotten_group_fields(forgotten: FailedSteps | None) -> dict[str, Any]:
+    """Return the field of a pipeline that removes that size if its step is among these. None means all steps."""
+    is_forgotten = forgotten is None or {"$in": ["$last_group_position", list(forgotten.positions)]}
+    return {"last_group_size": {"$cond": [is_forgotten, "$$REMOVE", "$last_group_size"]}}
 
 
 def delivery_update(
