@@ -207,7 +207,8 @@ def test_a_late_result_is_kept_for_an_undo_that_has_failed(timed, kit):
     trips = SlowTrips(timed)
 
     def rent():
-        trips.outbox.revoke("one")
+        trips.outbox.revoke("one", called.request.id)
+        assert called.is_cancelled
         trips.remove_undo()
         return "machine"
 
