@@ -11,9 +11,11 @@ SLOWEST = (
     "acceptance/test_features.py",
     "tasks/test_behaviour.py",
     "tasks/test_checks_on_workers.py",
-    "architecture/test_public_api.py",
+    "sending/test_sender_imports.py",
     "simulation/test_crash_matrix.py",
     "acceptance/test_end_to_end.py",
+    "operations/test_in_progress.py",
+    "architecture/test_public_api.py",
 )
 """The processes take these files in turn and run them first, so that all finish at about the same time."""
 
