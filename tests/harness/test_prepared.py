@@ -49,8 +49,9 @@ def test_a_database_whose_schema_has_changed_is_dropped(databases, client, chang
 
 
 def test_a_database_is_not_reused_while_a_transaction_is_open(databases, client, database_name):
-    """The transaction only reads, and in another database, because dropping would otherwise wait for it."""
-    with client.start_session() as session, session.start_transaction():
+    """The transaction only reads, and in another database. It is aborted before the database is dropped."""
+    with client.start_session() as session:
+        session.start_transaction()
         with databases.borrowed() as name:
             client[database_name]["own"].find_one(session=session)
         assert name not in client.list_database_names()

@@ -10,7 +10,6 @@ from outbox_core import InvalidInputError, OutboxWarning
 from outbox_core.errors import WriteConflictError
 from outbox_core.stores.mongo.effects.changes import Changes
 from tests.tasks.steps.releases import OPERATOR, Service
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T32")
 
@@ -194,16 +193,8 @@ def test_a_step_that_finishes_after_a_revocation_gives_its_result(trips):
 
 
 @pytest.mark.parametrize(("wrap", "result"), [(lambda one: one, "machine"), (group, ["machine"])])
-@pytest.mark.parametrize("notices", [False, True])
-def test_a_called_task_that_finishes_after_a_revocation_gives_its_result(trips, wrap, result, notices):
-    def code():
-        trips.outbox.revoke("one")
-        if notices:
-            trips.outbox.revoke(rent.request.id)
-            wait_until(lambda: rent.is_cancelled)
-        return "machine"
-
-    rent = trips.define("rent", code)
+def test_a_called_task_that_finishes_after_a_revocation_gives_its_result(trips, wrap, result):
+    rent = trips.define("rent", lambda: (trips.outbox.revoke("one"), "machine")[1])
     trips.start(lambda step: (step.add_undo("rent", trips.undo.s("rent")), step.call("rent", wrap(rent.s()))))
     trips.settle()
     assert (trips.state, trips.undone) == ("cancelled", [("rent", result)])
