@@ -104,12 +104,13 @@ def test_a_second_worker_takes_a_share_of_the_effects_with_no_setting_changed(st
 def send_delayed_task(broker_url: str) -> None:
     app = Celery("sender", broker=broker_url)
     with app.connection_for_write() as connection, connection.Producer() as producer:
-        app.send_task("ordinary", routing_key="maintenance", exchange="", countdown=600, producer=producer)
+        app.send_task("ordinary", queue="maintenance", countdown=600, producer=producer)
 
 
-def unacknowledged(broker_url: str) -> int:
+def holds_delayed_task(broker_url: str) -> bool:
+    """A tick is unacknowledged too, for a moment."""
     with redis.Redis.from_url(broker_url) as client:
-        return int(client.hlen("unacked"))
+        return any(b'"task": "ordinary"' in message for message in client.hvals("unacked"))
 
 
 @pytest.mark.promise("C03")
@@ -129,7 +130,7 @@ def test_a_broker_killed_under_a_busy_worker_and_restarted_empty_ends_no_worker_
     for _ in range(2):
         # What a worker has taken and not acknowledged yet is what the fault upstream needs; a delayed task is that.
         send_delayed_task(own_broker.url)
-        wait_until(lambda: unacknowledged(own_broker.url) > 0, 30, "the worker holds a message")
+        wait_until(lambda: holds_delayed_task(own_broker.url), 30, "the worker holds a message")
         own_broker.kill()
         time.sleep(1)  # An outage has a length; nothing tells of its middle.
         own_broker.start()

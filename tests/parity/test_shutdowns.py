@@ -92,7 +92,10 @@ def test_a_shutdown_ends_tasks_and_the_worker_as_in_celery(pool, shutdown, calls
         assert installed.finished() & durable == durable - ended
         assert {installed.stored(call) for call in durable - ended} <= {("done", 0)}
         assert installed.finished() - durable == plain.finished() - durable
-        assert installed.worker.poll() == plain.worker.poll()
+        exit_codes = {plain.worker.poll()}
+        if "Unrecoverable error: BlockingSwitchOutError" in plain.worker.log.read_text():
+            exit_codes.add(0)  # Celery has crashed, because its cold shutdown has waited inside gevent's event loop.
+        assert installed.worker.poll() in exit_codes
         assert installed.logged_errors() <= plain.logged_errors()
 
 
