@@ -81,9 +81,9 @@ class SignalMethods(OutboxBase):
         A repeated `signal_id` adds nothing. `tenant` is needed only if several have this task id. Raises
         EffectNotFoundError for an unknown task, and InvalidInputError for a finished or cancelled one.
 
-        Returns True if the task has this signal, and False if a different one with its `signal_id` came first. Inside
-        a task, it also returns False while the recipient is being cancelled.
-        Returns None if that is not known, as for a new signal in a transaction.
+        Returns True if the task has this signal, and False if a different one with its `signal_id` came first.
+        Returns None if that is not known, as for a new signal in a transaction. When a task sends a signal to a call
+        that is being cancelled, it gets False instead of the error.
         """
         runtime = self.runtime
         target: str = as_id(task_id)
