@@ -3,6 +3,7 @@
 import pytest
 
 from outbox_core import InvalidInputError
+from outbox_core.operations.tasks.signals import Signaller
 from tests.tasks.steps.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T17")
@@ -83,6 +84,20 @@ def test_a_revoked_task_is_not_counted_as_signalled(service, dry_run):
     service.outbox.revoke("one")
     report = service.outbox.find_tasks(*IDS).signal("review", dry_run=dry_run, **OPERATOR)
     assert (report.settled, list(report.failures)) == (2, [service.row.effect_id])
+
+
+def test_a_task_that_is_revoked_after_its_selection_is_not_counted_as_signalled(service, monkeypatch):
+    select = Signaller._select
+
+    def select_and_revoke(signaller, rows):
+        selected = select(signaller, rows)
+        service.outbox.revoke("one")
+        return selected
+
+    monkeypatch.setattr(Signaller, "_select", select_and_revoke)
+    report = send(service)
+    assert (report.settled, report.failed) == (2, 1)
+    assert "has been cancelled" in report.failures[service.row.effect_id]
 
 
 def test_tasks_that_were_called_after_the_count_are_left_alone(service):

@@ -124,7 +124,7 @@ class Signaller:
                 refusals[row.effect_id] = str(error)
                 continue
             if is_stored is False:
-                refusals[row.effect_id] = "it has been cancelled, or has had another signal with this id"
+                refusals[row.effect_id] = "it has had another signal with this id"
                 continue
             request = replace(self._request, operation=_computed_id(row.effect_id, signal.signal_id))
             detail = {"signal": signal.name, "signal_id": signal.signal_id}

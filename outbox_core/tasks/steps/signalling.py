@@ -58,6 +58,10 @@ if TYPE_CHECKING:
     from outbox_core.store import Store, TenantStore
 
 
+class CancelledRecipientError(InvalidInputError):
+    """The task has been revoked, and no worker has ended it yet."""
+
+
 class SignalMethods(OutboxBase):
     """Sends signals."""
 
@@ -111,6 +115,10 @@ class SignalMethods(OutboxBase):
             return None
         try:
             return send_signal(self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal, within)
+        except CancelledRecipientError:
+            if current_attempt.get():
+                return False  # A called task that outlasts its cancelled caller must not fail.
+            raise
         except EffectNotFoundError:
             if within is None and isinstance(self._waiting_rows.error, UnreachableError):  # It may be there.
                 raise UnreachableError(str(self._waiting_rows.error)) from None
@@ -173,8 +181,6 @@ def send_signal(
         except InvalidInputError:
             if first := _accepted(tenant, recipient, signal, within):
                 return check_duplicate(*first)
-            if _is_cancelled(recipient) and current_attempt.get() and not is_late:
-                return False  # A called task that outlasts its cancelled caller must not fail.
             raise
         if within is None and not earlier:
             _write(tenant, recipient, signal)
@@ -273,13 +279,8 @@ def _require_unfinished(recipient: Recipient) -> None:
         raise InvalidInputError(f"task {recipient.task_id} has finished, so it takes no signals")
     if recipient.state == State.FAILED:
         raise InvalidInputError(f"task {recipient.task_id} has failed; retry it before you send a signal")
-    if _is_cancelled(recipient):
-        raise InvalidInputError(f"task {recipient.task_id} has been cancelled, so it takes no signals")
-
-
-def _is_cancelled(recipient: Recipient) -> bool:
-    """Return whether a task has been revoked, and no worker has ended it yet."""
-    return recipient.revoked and recipient.open and recipient.state != State.FAILED
+    if recipient.revoked:
+        raise CancelledRecipientError(f"task {recipient.task_id} has been cancelled, so it takes no signals")
 
 
 def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) -> None:
