@@ -118,6 +118,8 @@ class Client(MongoClient[dict[str, Any]]):
 
 def before_async_writes(client: Any, before: Callable[[object, object, str], None]) -> None:
     """Call `before(client, session, operation)` before each write of an application's AsyncMongoClient."""
+    if "_retryable_write" in vars(client):
+        return
 
     def write(retryable: Any, func: Any, session: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
         before(client, _session_or_bound(client, session), operation)
