@@ -118,16 +118,20 @@ def crash(worker: Process) -> None:
     for number in range(ORDERS):
         place_order(f"order-{number}", commit=True)
 
-    def starts() -> int:
-        return database["starts"].count_documents({"worker": worker.name})
-
-    earlier = starts()
-    wait_until(lambda: starts() > earlier, "a payment on the second worker")
+    wait_until(lambda: is_paying(worker), "a payment on the second worker")
     worker.kill()
     with Redis.from_url(app.conf.broker_url) as broker:
         broker.flushall()
     unfinished = len(ledger.expected["payments"]) - len(ledger.done("payments"))
     print(f"   {ORDERS} more orders were placed, and {unfinished} payments were unfinished at kill -9 and FLUSHALL.")
+
+
+def is_paying(worker: Process) -> bool:
+    """Return whether a worker has an unfinished payment, and the outcome of every finished payment is stored."""
+    stored = list(outbox.find_tasks(tenant=TENANT, name=charge.name, state="succeeded"))
+    started = set(database["starts"].distinct("order", {"worker": worker.name}))
+    paid = ledger.done("payments")
+    return len(stored) == len(paid) and bool(started - paid.keys())
 
 
 def delete_card() -> None:

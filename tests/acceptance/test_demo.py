@@ -66,8 +66,7 @@ def test_the_demo_settles_every_delivery_and_leaves_nothing(source: Path) -> Non
         assert "Lost: 0. Repeated: 0. Unexpected: 0." in done.stdout
         assert "Runs of the task: 1. Labels left: urgent." in done.stdout
         assert "rolled back: 0." in done.stdout
-        # Each of the killed worker's two processes can run one payment while the outcome of another is not yet stored.
-        assert re.search(r"interrupted and started again: [1-4]\.", done.stdout), done.stdout
+        assert re.search(r"interrupted and started again: [12]\.", done.stdout), done.stdout
         counts = dict(re.findall(r"^   ([\w-]+) +(\d+) +\2 +0 +0 +0$", done.stdout, re.MULTILINE))
         notifications = int(counts.pop("notifications"))
         assert notifications == 7 if source == EXAMPLES else notifications > 0
