@@ -99,7 +99,7 @@ def _arguments() -> argparse.Namespace:
     selection = parser.add_mutually_exclusive_group()
     selection.add_argument("--all", action="store_true", help="also run the cases that are not published")
     selection.add_argument("--cases", help=f"comma-separated cases or groups: {', '.join(_choices())}")
-    parser.add_argument("--pairs", type=int, help="rounds; by default 3 for the headlines, steps and start, else 1")
+    parser.add_argument("--pairs", type=int, help="rounds of each case; by default 3 for the most quoted, otherwise 1")
     parser.add_argument("--release", default=LAST_RELEASE, help="git revision to compare costs with, or '' for none")
     parser.add_argument("--out", type=Path, help="path of the JSON results file")
     return parser.parse_args()

@@ -11,6 +11,7 @@ from benchmarks.contestant import Unavailable
 
 ROOT = Path(__file__).parents[1]
 LAST_RELEASE = "1bd85770"
+LAST_VERSION = "0.7.0"
 
 
 def export(revision: str, cache: Path) -> Path:

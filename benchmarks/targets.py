@@ -13,7 +13,7 @@ from typing import Any
 from benchmarks.bench import Table
 from benchmarks.cases.limits import WORKLOADS
 from benchmarks.figures import number, ratios
-from benchmarks.release import LAST_RELEASE
+from benchmarks.release import LAST_RELEASE, LAST_VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +163,9 @@ TASK_COMMANDS, ADDED_COMMANDS, EVENT_COMMANDS, IDLE_COMMANDS = 7, 4, 12, 3
 TARGETS = (
     *(Target(f"must: {what}", None, must, find) for what, must, _, find in _COSTS),
     *(Target(f"aim: {what}", None, aim, find) for what, _, aim, find in _COSTS),
-    Target("must: 100 random calls/s: CPU per task vs 0.7.0", None, 1.1, _start_against(LAST_RELEASE, 100, "cpu")),
+    Target(
+        f"must: 100 random calls/s: CPU per task vs {LAST_VERSION}", None, 1.1, _start_against(LAST_RELEASE, 100, "cpu")
+    ),
     Target("aim: CPU to start a sender, against Celery", None, 1.4, _figure("sender", "first call", "ratio", "median")),
     Target("aim: duration of a call, against Celery", None, 1.5, _row("call")),
     Target("ms to start a burst on long-idle workers", None, 500, _figure("waking-healthy", "burst", "most")),

@@ -159,7 +159,7 @@ class Check(Enum):
     WRITE_WITHOUT_SESSION = (
         "write-without-session",
         Stage.CALL,
-        "The write commits at once, and is repeated after each conflict, retry or crash of the transaction.",
+        "The write commits at once, and is repeated whenever the transaction or its task runs again.",
         "Pass the transaction's session as `session=`, or write inside `with outbox.outside_transaction():`.",
     )
     FAILED_CALL_COMMITS = (
