@@ -9,7 +9,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.mongo.internals import Client, before_async_writes
 from outbox_core.engine.run.batch_writes import note_batch_write
 from outbox_core.engine.run.replaying import refuse_replayed_write
-from outbox_core.engine.run.running import CheckedTransaction, current_transaction, open_transaction
+from outbox_core.engine.run.running import CheckedTransaction, current_transaction
 from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
@@ -49,11 +49,12 @@ def check_async_writes(session: Any, checks: Checks) -> None:  # noqa: ANN401
 
 def _check_async_write(client: object, session: object, operation: str) -> None:
     """It never raises, because release 0.7.0 allows such a write in strict mode."""
-    if session is not None or operation not in _CHANGES_OF_DATA:
+    holder = current_transaction.get()
+    if session is not None or operation not in _CHANGES_OF_DATA or not isinstance(holder, list):
         return
-    own_session: Any = open_transaction()
-    if hasattr(own_session, "outbox_checks") and own_session.client is client:
-        _note_missing_session(own_session.outbox_checks.report)
+    for own in holder:
+        if hasattr(own, "outbox_checks") and own.client is client:
+            _note_missing_session(own.outbox_checks.report)
 
 
 def _note_missing_session(note: Callable[..., None]) -> None:

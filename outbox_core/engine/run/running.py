@@ -66,12 +66,6 @@ _JITTER_LOW, _JITTER_WIDTH = 0.8, 0.4
 _unknown_log = logging.getLogger("outbox.unknown")
 
 
-def open_transaction() -> object:
-    """Return the current OutboxTransaction, the session of an open `using` block, or None."""
-    current = current_transaction.get()
-    return next(iter(current), None) if isinstance(current, list) else current
-
-
 class assigned(Generic[_T]):  # noqa: N801 - used as a function, like `contextlib.suppress`
     """Set a context variable for the duration of the block. Each run uses many, and a generator would be slower."""
 

@@ -10,7 +10,7 @@ from outbox_core.common.django_schemas import django_connections
 from outbox_core.common.django_threads import mongo_sessions
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.effect import DEFAULT_TENANT
-from outbox_core.engine.run.running import open_transaction
+from outbox_core.engine.run.running import current_transaction
 from outbox_core.errors import (
     InvalidInputError,
 )
@@ -26,9 +26,11 @@ if TYPE_CHECKING:
 
 def transaction_of(session: object, outbox: OutboxBase | None) -> object:
     """Return the session if there is one, and otherwise the current transaction, one of Django's or None."""
-    current = open_transaction()
+    current = current_transaction.get()
     if session is not None:
         return current if isinstance(current, OutboxTransaction) and current.session is session else session
+    if isinstance(current, list):  # The holder of a `using` block, which is empty once the block has ended.
+        current = next(iter(current), None)
     return django_transaction(outbox) if current is None else current
 
 
