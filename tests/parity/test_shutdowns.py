@@ -38,6 +38,9 @@ class Side:
 
     def __init__(self, shop, pool, calls, *, installed):
         self.shop = add_to(shop)
+        if pool == "gevent":
+            with (shop.folder / "tasks.py").open("a") as module:
+                module.write("import tests.parity.idle_signal\n")
         self.worker = shop.worker("-P", pool, f"-c{len(calls)}", "--without-gossip")
         self.results = {}
         for task, gate in calls:
@@ -92,10 +95,7 @@ def test_a_shutdown_ends_tasks_and_the_worker_as_in_celery(pool, shutdown, calls
         assert installed.finished() & durable == durable - ended
         assert {installed.stored(call) for call in durable - ended} <= {("done", 0)}
         assert installed.finished() - durable == plain.finished() - durable
-        exit_codes = {plain.worker.poll()}
-        if "Unrecoverable error: BlockingSwitchOutError" in plain.worker.log.read_text():
-            exit_codes.add(0)  # Celery has crashed, because its cold shutdown has waited inside gevent's event loop.
-        assert installed.worker.poll() in exit_codes
+        assert installed.worker.poll() == plain.worker.poll()
         assert installed.logged_errors() <= plain.logged_errors()
 
 
