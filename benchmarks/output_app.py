@@ -12,7 +12,7 @@ from outbox_core import DurableTask, install
 ITEMS_PER_S = 50
 
 app = Celery("output", broker=os.environ["OUTBOX_BROKER_URL"], task_cls=DurableTask, set_as_current=False)
-outbox = install(app, strict="0.7")
+outbox = install(app)
 
 
 @app.task(name="write", bind=True)

@@ -10,7 +10,7 @@ from benchmarks.everyday_app import record
 from outbox_core import DurableTask, install
 
 app = Celery("undo", broker=os.environ["OUTBOX_BROKER_URL"], task_cls=DurableTask, set_as_current=False)
-install(app, strict="0.7")
+install(app)
 
 
 @app.task(name="release")

@@ -65,11 +65,11 @@ class InvalidInputError(DefinitiveError):
 
 
 class StrictModeError(InvalidInputError):
-    """A check has failed in an app with `strict`. The message ends with the entry of `allow` that exempts it."""
+    """A check has refused the code. The message ends with the entry of `allow` that exempts it."""
 
 
 class OutboxWarning(UserWarning):
-    """A check has failed in an app without `strict`, or is one that is only reported."""
+    """A check has failed that is only reported."""
 
 
 class EventTooLargeError(InvalidInputError):

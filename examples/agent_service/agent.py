@@ -32,7 +32,7 @@ async def connect() -> AsyncIterator[SimpleNamespace]:
 
 
 app = Celery("agent", broker="redis://localhost:6379/0", backend="outbox")
-outbox = install(app, lifespan=connect, strict="0.7")
+outbox = install(app, lifespan=connect)
 
 requests = Limit("requests", rate_limit="500/m")
 tokens = Limit("tokens", rate_limit="90000/m")

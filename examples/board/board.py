@@ -20,7 +20,7 @@ from fastapi.responses import FileResponse, StreamingResponse
 from outbox_core import CardNotFoundError, Observation, Reconciliation, durable_task, install
 
 app = Celery("board")
-outbox = install(app, strict="0.7")
+outbox = install(app)
 boards = outbox.boards("acme")
 browsers: set[asyncio.Queue[str]] = set()
 

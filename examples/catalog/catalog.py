@@ -25,7 +25,7 @@ async def connect() -> AsyncIterator[AsyncDatabase[Any]]:
 
 
 app = Celery("catalog", broker="redis://localhost:6379/0", backend="outbox")
-outbox = install(app, lifespan=connect, strict="0.7")
+outbox = install(app, lifespan=connect)
 api = FastAPI()
 
 

@@ -14,7 +14,7 @@ TENANT = "demo"
 ACTIONS = ("opened", "closed", "submitted")
 
 app = Celery("demo")
-outbox = install(app, durable=["demo.*"], strict="0.7")
+outbox = install(app, durable=["demo.*"])
 client = MongoClient[Any](outbox.settings.mongo_url.get_secret_value(), connect=False)
 database = client[outbox.settings.mongo_db]
 

@@ -32,7 +32,7 @@ async def connect() -> AsyncIterator[AsyncCollection[Any]]:
 
 
 app = Celery("orders", broker="redis://localhost:6379/0", backend="outbox")
-outbox = install(app, lifespan=connect, strict="0.7")
+outbox = install(app, lifespan=connect)
 
 
 @durable_task(on=Match(types=["order.placed"]), pydantic=True)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core import OutboxTransaction
 
 app = Celery("shop", broker="redis://localhost:6379/0")
-outbox = install(app, periodic=True, strict="0.7")
+outbox = install(app, periodic=True)
 app.conf.beat_schedule = {"close the day": {"task": "shop.close_day", "schedule": crontab(hour=3, minute=0)}}
 gateway = MongoClient[Any](outbox.settings.mongo_url.get_secret_value(), w="majority", connect=False)
 

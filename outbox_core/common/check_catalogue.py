@@ -2,187 +2,190 @@
 
 from __future__ import annotations
 
-from enum import Enum, StrEnum
+from enum import Enum, auto
 
 
-class Stage(StrEnum):
-    """When a check is made, which decides what `strict` does about it."""
+class Response(Enum):
+    """What happens when a check fails, unless `allow` exempts it."""
 
-    DEFINITION = "definition"
-    """A task is defined, or a worker starts. The app does not load."""
+    NOT_LOADED = auto()
+    """The app does not load, or its worker does not start."""
 
-    CALL = "call"
-    """The application calls the outbox, or a task runs. The call raises, or the task fails."""
+    CALL_RAISES = auto()
+    """The call raises StrictModeError."""
 
-    REPORT = "report"
-    """No process can see the problem before it has an effect. It is only reported."""
+    TASK_FAILS = auto()
+    """The task fails without a retry, and is kept."""
+
+    HELD = auto()
+    """A suspended workflow stays suspended. One that was being retried fails, and is kept."""
+
+    RAISES_IF_STRICT = auto()
+    """Plain Celery accepts the code, so it is reported and obeyed. With `strict`, it raises StrictModeError."""
+
+    REPORTED = auto()
+    """The check is only reported, because raising would prevent nothing or would stop correct programs."""
 
 
 class Check(Enum):
     """Something that the outbox does not do as written, although a correct program might write it."""
 
-    def __init__(self, check_id: str, stage: Stage, consequence: str, fix: str, since: str = "0.6") -> None:
+    def __init__(self, check_id: str, response: Response, consequence: str, fix: str) -> None:
         self.id = check_id
-        self.stage = stage
+        self.response = response
         self.consequence = consequence
         self.fix = fix
-        self.is_new = since == "0.7"
-        """Whether only `strict="0.7"` makes it an error."""
 
     UNKNOWN_OPTION = (
         "unknown-option",
-        Stage.DEFINITION,
+        Response.RAISES_IF_STRICT,
         "The option has no effect, because its name or its value is not one that the outbox reads.",
         "Correct it, or rename it if it is the application's own attribute.",
     )
     IGNORED_OPTION = (
         "ignored-option",
-        Stage.DEFINITION,
+        Response.RAISES_IF_STRICT,
         "Neither Celery nor the outbox reads the option here, so it has no effect.",
         "Replace it as the message says. If it is the application's own, declare it in the task's base class.",
-        "0.7",
     )
     BATCH_WITH_DEBOUNCE = (
         "batch-with-debounce",
-        Stage.DEFINITION,
+        Response.NOT_LOADED,
         "Debouncing keeps only the latest call of each key, so the batch never receives the earlier calls or events.",
         (
             'To receive them all, remove `debounce` and `unique_key`, and collect them with `Batch(wait="30s")`. '
             "If only the latest call of each key matters, allow this check."
         ),
-        "0.7",
     )
     UNSUPPORTED_WORKER = (
         "unsupported-worker",
-        Stage.DEFINITION,
+        Response.NOT_LOADED,
         "Beside this release, a worker of such an old release can skip events and repeat unique calls.",
         "Stop those workers first. One that was killed counts as running until `outbox doctor` no longer names it.",
-        "0.7",
     )
     OPTION_NEEDS_DURABLE = (
         "option-needs-durable",
-        Stage.DEFINITION,
+        Response.RAISES_IF_STRICT,
         "The task is not durable, so its calls go through the broker without a limit, order, merging or transaction.",
         "Add the task to `durable=`, or remove the option.",
     )
     CONSTANT_UNIQUE_KEY = (
         "constant-unique-key",
-        Stage.DEFINITION,
+        Response.NOT_LOADED,
         "A string is the key itself and not the name of an argument, so calls with different arguments are merged.",
         "Pass a function of the arguments as `unique_key`, or choose a constant that is not a parameter's name.",
     )
     DEBOUNCE_WITHOUT_KEY = (
         "debounce-without-key",
-        Stage.DEFINITION,
+        Response.NOT_LOADED,
         "All calls of the task are merged, whatever their arguments, and only the latest one runs.",
         "Pass a function of the arguments as `unique_key`, or a constant if only the latest call matters.",
     )
     SUBSCRIPTION_MATCHES_NOTHING = (
         "subscription-matches-nothing",
-        Stage.DEFINITION,
+        Response.NOT_LOADED,
         "The subscriber does not receive the events that it names.",
         'List each type exactly, as in `on=Match(types=["order.placed"])`.',
     )
     TASK_STAYS_ORDINARY = (
         "task-stays-ordinary",
-        Stage.DEFINITION,
+        Response.RAISES_IF_STRICT,
         "The task matches `durable=`, but needs messages from the broker, so its calls are not stored.",
         "Leave the task out of `durable=`, or remove its own `Strategy` or its route to several queues.",
     )
     MODEL_WITH_ALIASES = (
         "model-with-aliases",
-        Stage.CALL,
+        Response.CALL_RAISES,
         "A model is stored under its field names, so a field that is read only by its alias gets its default.",
         "Set `populate_by_name=True` in the model's configuration.",
     )
     UNRENEWED_RUNS_CONTINUE = (
         "unrenewed-runs-continue",
-        Stage.DEFINITION,
+        Response.NOT_LOADED,
         "This pool cannot end a run, so in a network partition a limit can be exceeded and a key's calls can overlap.",
         "Run limited or ordered tasks in a prefork or gevent pool, or unset this worker's `OUTBOX_END_UNRENEWED_RUNS`.",
     )
     UNKNOWN_CALL_OPTION = (
         "unknown-call-option",
-        Stage.CALL,
+        Response.RAISES_IF_STRICT,
         "The option has no effect on this call.",
         "Correct its name, or pass it to the task's decorator.",
     )
     INVALID_TAGS = (
         "invalid-tags",
-        Stage.CALL,
+        Response.RAISES_IF_STRICT,
         "A search or a cancellation by tag can miss the call.",
         "Correct the tags, or put other data in `headers`.",
-        "0.7",
     )
     TAGS_NOT_INHERITED = (
         "tags-not-inherited",
-        Stage.REPORT,
+        Response.REPORTED,
         "A search or a cancellation by tag can miss the call.",
         "Pass `tags` to that call or signature. In a thread, you can instead use `contextvars.copy_context().run`.",
     )
     THREAD_OUTLIVES_RUN = (
         "thread-outlives-run",
-        Stage.REPORT,
+        Response.REPORTED,
         "A timeout ends only the wait for a thread. The thread can overlap a retry, and counts against no limit.",
         "Pass the timeout to the blocking function itself.",
     )
     WORKER_NEEDS_UPGRADE = (
         "worker-needs-upgrade",
-        Stage.REPORT,
+        Response.REPORTED,
         "Such a worker does not pass on tags, a stream or that an error is final. Calls can be missed or repeated.",
         "Upgrade all workers before you use the feature that the message names.",
     )
     ORDINARY_CALL_IN_TRANSACTION = (
         "ordinary-call-in-transaction",
-        Stage.CALL,
+        Response.RAISES_IF_STRICT,
         "The task is not durable, so its message is sent at once. It can run before the commit and after a rollback.",
         "Make the task durable, or call it inside `with outbox.outside_transaction():`.",
     )
     CALL_OUTSIDE_TRANSACTION = (
         "call-outside-transaction",
-        Stage.CALL,
+        Response.RAISES_IF_STRICT,
         "The call or event cannot join the open transaction. It can run before the commit and after a rollback.",
         "Use a transaction that the outbox can join, or write `with outbox.outside_transaction():` around the call.",
     )
     CALL_DEFERRED_TO_COMMIT = (
         "call-deferred-to-commit",
-        Stage.CALL,
+        Response.RAISES_IF_STRICT,
         "The task's class defers the call with `on_commit`, so a crash just after the commit loses it.",
         "Remove the deferral. The call then joins the transaction.",
     )
     CHANGE_OUTSIDE_TRANSACTION = (
         "change-outside-transaction",
-        Stage.CALL,
+        Response.CALL_RAISES,
         "This method does not join the open transaction, so a rollback does not undo it.",
         "Call it after the commit, or inside `with outbox.outside_transaction():`.",
     )
     WRITE_WITHOUT_SESSION = (
         "write-without-session",
-        Stage.CALL,
+        Response.TASK_FAILS,
         "The write commits at once, and is repeated whenever the transaction or its task runs again.",
         "Pass the transaction's session as `session=`, or write inside `with outbox.outside_transaction():`.",
     )
     FAILED_CALL_COMMITS = (
         "failed-call-commits",
-        Stage.CALL,
+        Response.TASK_FAILS,
         "What a transactional batch has written for a failed or retried call commits, and a retry writes it again.",
         "Fail or retry a call before writing anything for it, or raise an exception to undo the whole batch.",
     )
     MAP_IGNORES_OPTIONS = (
         "map-ignores-options",
-        Stage.CALL,
+        Response.CALL_RAISES,
         "`map`, `starmap` and `chunks` call the task's function directly, outside its concurrency limit and its order.",
         "Use a `group` of the task's signatures.",
     )
     UNIQUE_CALL_NOT_MERGED = (
         "unique-call-not-merged",
-        Stage.CALL,
+        Response.CALL_RAISES,
         "A call with a `task_id` or a link, or in a canvas, is not merged, so it can run beside another with its key.",
         "Give the task an `ordering_key` too, so that such calls never overlap, or make a plain call.",
     )
     REUSED_ID = (
         "reused-id",
-        Stage.CALL,
+        Response.CALL_RAISES,
         (
             "A task, event or signal is dropped as a duplicate, because one with a different name has the same id. "
             "The rest of its batch or group is stored."
@@ -191,13 +194,13 @@ class Check(Enum):
     )
     EVENT_WITH_RUN_ID = (
         "event-with-run-id",
-        Stage.CALL,
+        Response.CALL_RAISES,
         "An event with a `run_id` starts no subscriber and no webhook.",
         "Put a correlation id in the event's data.",
     )
     WORKFLOW_CHANGED = (
         "workflow-changed",
-        Stage.CALL,
+        Response.HELD,
         "The resumed task skips its wait, or with `strict` it stays suspended.",
         (
             "If a query, a flag or the time decides whether the task reaches the wait, read it in a step, or use "
@@ -208,7 +211,7 @@ class Check(Enum):
     )
     CALL_OUTSIDE_STEP = (
         "call-outside-step",
-        Stage.CALL,
+        Response.HELD,
         "Code outside the steps runs each time that the task resumes, so the call, event or signal is repeated.",
         (
             'Make it in a step, as in `self.step.run("mail", mail.delay, 17)`. '
@@ -217,19 +220,19 @@ class Check(Enum):
     )
     CALL_WHILE_SUSPENDING = (
         "call-while-suspending",
-        Stage.CALL,
+        Response.CALL_RAISES,
         "A `finally` or `with` block around a wait also ends when the wait begins, so the clean-up comes too early.",
         "Put the clean-up in a step. That runs only after the wait.",
     )
     STEP_ARGUMENTS_CHANGED = (
         "step-arguments-changed",
-        Stage.CALL,
+        Response.TASK_FAILS,
         "Steps of one name are matched by position, so an item of the loop gets another's result and is skipped.",
         "Read the list of items in an earlier step, and put each item's id in the name of its step.",
     )
     HANDLED_STEP_RETRIED = (
         "handled-step-retried",
-        Stage.CALL,
+        Response.TASK_FAILS,
         "The task goes on as though the step had never failed, so it can ship an order that it has refunded.",
         (
             "Return after a step that undoes work. An operator's "
@@ -240,14 +243,13 @@ class Check(Enum):
     )
     UNDO_AFTER_STEP = (
         "undo-after-step",
-        Stage.CALL,
+        Response.CALL_RAISES,
         "The undo does not get the step's result, and is missing if the task is cancelled during the step.",
         "Call `add_undo` before the step.",
-        "0.7",
     )
     RECEIPT_ARGUMENTS_CHANGED = (
         "receipt-arguments-changed",
-        Stage.CALL,
+        Response.TASK_FAILS,
         "A task or step that runs again with other arguments keeps its receipts, so `run_once` skips the new write.",
         (
             'Put what has changed in the name, as in `f"import:{page}"`. If the write is meant to be skipped, '
@@ -256,55 +258,55 @@ class Check(Enum):
     )
     OVERRIDE_SKIPPED = (
         "override-skipped",
-        Stage.CALL,
+        Response.RAISES_IF_STRICT,
         "A subscription or a schedule calls the task without its class's `apply_async` or a publish signal's receiver.",
         'Move that code to `before_start`, or leave the schedule to beat with the option `"periodic": False`.',
     )
     MESSAGE_BYPASSES_OPTIONS = (
         "message-bypasses-options",
-        Stage.REPORT,
+        Response.REPORTED,
         "The message cannot be stored, so it runs untagged, and outside its task's limit, order, merging or batch.",
         "Send it to one queue, with any tags in the header `outbox_tags`, or store it with `durable=True`.",
     )
     CALL_WITHOUT_KEY = (
         "call-without-key",
-        Stage.CALL,
+        Response.TASK_FAILS,
         "The call runs without its task's ordering key or merging.",
         "Correct the key function or the call's options, or import the task in the service that calls it.",
     )
     UNVERIFIED_SESSION = (
         "unverified-session",
-        Stage.CALL,
+        Response.CALL_RAISES,
         "If the session belongs to another cluster, no worker ever finds what is stored through it.",
         "Give the users of both clients the application role that `outbox schema --roles` creates.",
     )
     RELAY_NOT_CHECKED = (
         "relay-not-checked",
-        Stage.REPORT,
+        Response.REPORTED,
         "PostgreSQL cannot be read, so a new call, signal or event can overtake an earlier one that still waits there.",
         "Restore the server, or correct the address and the privileges of the user in `OUTBOX_POSTGRES_URL`.",
     )
     CALL_OVERTAKEN = (
         "call-overtaken",
-        Stage.REPORT,
+        Response.REPORTED,
         "A later call took the key before a worker had computed it for a `send_task` call, so they run out of order.",
         "Import the task in every service that calls it, or pass the key to each `send_task`.",
     )
     DUPLICATE_DIFFERS = (
         "duplicate-differs",
-        Stage.REPORT,
+        Response.REPORTED,
         "A call, event or signal is dropped as a duplicate of the one with its id, although its content differs.",
         "Give each its own id. If the first should win, or they differ only in a timestamp, add the check to `allow`.",
     )
     RESULT_OMITS_CHILDREN = (
         "result-omits-children",
-        Stage.REPORT,
+        Response.REPORTED,
         "The list of the task's calls is too large for its result, so `children` and `collect` do not find them.",
         "Declare the task with `trail=False`.",
     )
     RESULT_NEEDS_BROKER = (
         "result-needs-broker",
-        Stage.DEFINITION,
+        Response.RAISES_IF_STRICT,
         (
             "The result backend `rpc://` does not store results, but sends each one to the caller as a broker message. "
             "A durable task also runs while the broker is down. Its result is then lost, and the caller's `get()` "
@@ -314,17 +316,16 @@ class Check(Enum):
             'Use a backend that stores results, such as `result_backend="outbox"`. If nothing reads the result, '
             "declare the task with `ignore_result=True`."
         ),
-        "0.7",
     )
     RUN_ONCE_REPEATED = (
         "run-once-repeated",
-        Stage.REPORT,
+        Response.REPORTED,
         "The second call has the same name and arguments, so its function is skipped.",
         "Give each write its own name. If the call only repeats a transaction, allow this check.",
     )
     STEP_NOT_REACHED = (
         "step-not-reached",
-        Stage.REPORT,
+        Response.HELD,
         (
             "The task has taken another path than its earlier run: it has left out a step, returned before its wait, "
             "or gone past a sleep that is over. If a release has renamed a step, its work is repeated."
@@ -336,7 +337,7 @@ class Check(Enum):
     )
     RESULT_OF_OTHER_ARGUMENTS = (
         "result-of-other-arguments",
-        Stage.REPORT,
+        Response.REPORTED,
         "If the arguments are an item of a loop, that item got the result of an earlier one, and was skipped.",
         (
             "Read the list of items in an earlier step, and put each item's id in the name. If only a token differs, "
@@ -345,43 +346,43 @@ class Check(Enum):
     )
     PATTERN_MATCHES_NO_TASK = (
         "pattern-matches-no-task",
-        Stage.REPORT,
+        Response.REPORTED,
         "A pattern in `durable=` matches no known task. If its tasks have moved, their calls are no longer stored.",
         "Correct or remove the pattern.",
     )
     STALE_OVERRIDE = (
         "stale-override",
-        Stage.REPORT,
+        Response.REPORTED,
         "The code's limit has changed since an operator overrode it, and the override still applies.",
         "Remove the override, or set it again to confirm it.",
     )
     MISSED_SCHEDULED_EVENT = (
         "missed-scheduled-event",
-        Stage.REPORT,
+        Response.REPORTED,
         "No worker ran when a scheduled event was due, so it was never published.",
         "Publish the event by hand. Give the schedule `catch_up=True` to publish such events late.",
     )
     ENTRY_FIRED_TWICE = (
         "entry-fired-twice",
-        Stage.REPORT,
+        Response.REPORTED,
         "Beat sends an entry that workers also fire, so its occurrences run twice.",
         "Restart beat with `periodic=True`, or all workers without it.",
     )
     OBSERVER_WITHOUT_CONSUMER = (
         "observer-without-consumer",
-        Stage.REPORT,
+        Response.REPORTED,
         "The observer is registered for no tenant, so it receives no events.",
         "Declare it with `all_tenants=True`, or register a consumer.",
     )
     UNOBSERVED_DELETES = (
         "unobserved-deletes",
-        Stage.REPORT,
+        Response.REPORTED,
         "Observers miss rows that a foreign key deletes, and take rows that row-level security hides for deleted.",
         "Delete the rows through the outbox, and let the observers' role read all of them.",
     )
     SUBSCRIBERS_OVERLAP = (
         "subscribers-overlap",
-        Stage.REPORT,
+        Response.REPORTED,
         "A type of event moves to another task, but the former task still has calls for it.",
         (
             "If both tasks run during the deploy, keep the task's name and queue, or make the two safe to run for one "

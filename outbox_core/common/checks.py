@@ -1,4 +1,4 @@
-"""Apply an app's `strict` and `allow` to a check that has failed."""
+"""Respond to a check that has failed, according to its catalogue entry and the app's `allow` and `strict`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import logging
 import warnings
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.common.check_catalogue import Check
+from outbox_core.common.check_catalogue import Check, Response
 from outbox_core.errors import ConfigurationError, OutboxWarning, StrictModeError
 
 if TYPE_CHECKING:
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 _LIBRARIES = frozenset({"outbox_core", "celery", "kombu", "pymongo", "vine", "contextlib", "functools", "asyncio"})
 _IDS = frozenset(check.id for check in Check)
-
-Strictness = bool | Literal["0.7"]
-"""A value of `strict`. True selects the checks of release 0.6, and "0.7" the checks and defaults of release 0.7."""
+_DELETED_IDS = frozenset({"call-while-suspending", "missed-scheduled-event", "model-with-aliases"})
+"""The checks of code that now works. `allow` still accepts their ids."""
+_WARNINGS = frozenset({Response.RAISES_IF_STRICT, Response.REPORTED})
 
 is_too_late: ContextVar[bool] = ContextVar("outbox_too_late", default=False)
 """Whether the calls being made were accepted earlier, as the next tasks of a chain were. Their checks only report."""
@@ -65,8 +65,6 @@ class Checks:
 
     def __init__(self) -> None:
         self.is_strict = False
-        self.is_0_7 = False
-        """Whether the app has `strict="0.7"`."""
         self.on_failure: Callable[[Finding], None] = lambda _: None
         """Set in a worker, to count each failure."""
         self.standing: dict[Finding, None] = {}
@@ -74,40 +72,31 @@ class Checks:
         self._allowed: set[str] = set()
         self._warned: dict[Any, Any] = {}
 
-    def configure(self, *, strict: Strictness, allow: str | Iterable[str]) -> None:
+    def configure(self, *, strict: bool, allow: str | Iterable[str]) -> None:
         """Add the arguments of `install`. Raises ConfigurationError."""
-        is_0_7 = isinstance(strict, str) and strict == "0.7"
-        if not is_0_7 and not isinstance(strict, bool):
-            raise ConfigurationError(f'strict: {strict!r:.80} must be the string "0.7", True or False')
         entries = list(allow) if isinstance(allow, list | tuple | set | frozenset) else [allow]
         self._allowed.update([_valid_entry(entry) for entry in entries])
-        self.is_strict |= bool(strict)
-        self.is_0_7 |= is_0_7
+        self.is_strict |= strict
 
     def allows(self, check: Check, subject: str = "") -> bool:
         """Return whether the app has exempted a check, everywhere or for this subject."""
         return check.id in self._allowed or f"{check.id}:{subject}" in self._allowed
 
-    def refuses(self, check: Check, subject: str = "", *, is_new: bool = False) -> bool:
-        """Return whether a failure of the check raises StrictModeError.
+    def refuses(self, check: Check, subject: str = "") -> bool:
+        """Return whether a failure of the check is an error, and not only a warning."""
+        return (self.is_strict or check.response not in _WARNINGS) and not self.allows(check, subject)
 
-        A check that release 0.6 lacked only warns with `strict=True`. So does a case of an older check that `is_new`.
-        """
-        is_selected = self.is_0_7 if is_new or check.is_new else self.is_strict
-        return is_selected and not self.allows(check, subject)
-
-    def fail(self, check: Check, subject: str, detail: str, *, example: str = "", is_new: bool = False) -> None:
-        """Warn at the application's line that is running, or with `strict` raise StrictModeError.
+    def fail(self, check: Check, subject: str, detail: str, *, example: str = "") -> None:
+        """Raise StrictModeError if the app `refuses` the check, and otherwise warn at the application's running line.
 
         `detail` says what was found, and must hold no id or other value that differs for each call.
         """
-        is_unselected = (is_new or check.is_new) and not self.is_0_7
-        if is_too_late.get() or is_unselected:
+        if is_too_late.get():
             self.report(check, subject, detail, example=example)
         elif not self.allows(check, subject):
             finding = Finding(check, subject, detail, example)
             self.on_failure(finding)
-            self._raise_if_strict(finding)
+            self._raise_if_refused(finding)
             self._warn(finding, _calling_place())
 
     def fail_definition(self, check: Check, subject: str, detail: str, function: object = None) -> None:
@@ -115,7 +104,7 @@ class Checks:
         if self.allows(check, subject):
             return
         finding = Finding(check, subject, detail)
-        self._raise_if_strict(finding)
+        self._raise_if_refused(finding)
         if finding not in self.standing:
             self.standing[finding] = None
             self._warn(finding, _place_of(function) or _calling_place())
@@ -138,7 +127,7 @@ class Checks:
         """Drop the findings of a check that a definition no longer fails."""
         self.standing = {one: None for one in self.standing if (one.check, one.subject) != (check, subject)}
 
-    def _raise_if_strict(self, finding: Finding) -> None:
+    def _raise_if_refused(self, finding: Finding) -> None:
         if self.refuses(finding.check, finding.subject):
             detail = f"{finding.detail} (id {finding.example})" if finding.example else finding.detail
             raise StrictModeError(str(replace(finding, detail=detail)))
@@ -152,7 +141,7 @@ _WITHOUT_INSTALL = Checks()
 
 
 def checks_of(app: object) -> Checks:
-    """Return the checks of a Celery app. Without `install`, they only warn."""
+    """Return the checks of a Celery app. Without `install`, they have their default responses."""
     installation = getattr(app, "outbox_installation", None)
     return _WITHOUT_INSTALL if installation is None else installation.tasks.checks
 
@@ -161,7 +150,7 @@ def _valid_entry(entry: object) -> str:
     if not isinstance(entry, str):
         raise ConfigurationError(f'allow takes ids of checks, such as ["reused-id:shop.charge"], not {entry!r:.80}')
     check_id, colon, subject = entry.partition(":")
-    if check_id not in _IDS:
+    if check_id not in _IDS | _DELETED_IDS:
         from difflib import get_close_matches  # noqa: PLC0415 - only an error needs it
 
         near = get_close_matches(check_id, _IDS, 1)

@@ -13,7 +13,6 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakSet
 
-from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.engine.keys.staged import RELAY
@@ -82,9 +81,9 @@ class OutboxTest:
 
     `tenant` is the tenant of the kit's own `publish` and `subscribe`.
 
-    The kit's clock begins at `start`. With `real_clock=True`, `datetime.now()` and `time.time()` show that clock in the
-    block, which needs the extra `testing`. That is the default for an app with `strict="0.7"`, unless the test already
-    controls the time with freezegun or time-machine.
+    The kit's clock begins at `start`. In the block, `datetime.now()` and `time.time()` show that clock, which needs the
+    extra `testing`. They do not with `real_clock=False`, or if the test already controls the time with freezegun or
+    time-machine.
     """
 
     def __init__(  # noqa: PLR0913 - each is an optional keyword
@@ -186,8 +185,7 @@ class OutboxTest:
 
     def _redirect(self) -> None:
         self._redirections.enter_context(fake_times_validated())
-        follows_clock = checks_of(self._app).is_0_7 if self._real_clock is None else self._real_clock
-        if follows_clock:
+        if self._real_clock is not False:
             self._redirections.enter_context(self._clock.followed(is_explicit=self._real_clock is not None))
         if (app := self._app) is not None:
             from outbox_core.testing.results import results_in_memory  # noqa: PLC0415 - tests of bots need no Celery

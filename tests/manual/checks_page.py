@@ -3,30 +3,31 @@
 import textwrap
 from pathlib import Path
 
-from outbox_core.common.check_catalogue import Check, Stage
+from outbox_core.common.check_catalogue import Check, Response
 from tests.manual.check_examples import EXAMPLES
 
 PAGE = Path(__file__).parents[2] / "docs/reference/checks.md"
 MARKER = "<!-- The rest is generated from the catalogue by `python -m tests.manual.checks_page`. -->\n"
 HEADINGS = {
-    Stage.DEFINITION: "Checks of definitions",
-    Stage.CALL: "Checks of calls and runs",
-    Stage.REPORT: "Checks that are only reported",
+    Response.NOT_LOADED: "Checks that keep the app from loading",
+    Response.CALL_RAISES: "Checks that refuse a call",
+    Response.TASK_FAILS: "Checks that fail a task",
+    Response.HELD: "Checks that hold a workflow",
+    Response.RAISES_IF_STRICT: "Checks of code that Celery accepts",
+    Response.REPORTED: "Checks that are only reported",
 }
 
 
 def generated_page():
     introduction = PAGE.read_text("utf-8").partition(MARKER)[0]
     blocks = []
-    for stage, heading in HEADINGS.items():
+    for response, heading in HEADINGS.items():
         blocks.append(f"## {heading}")
-        for check in sorted((one for one in Check if one.stage is stage), key=lambda one: one.id):
+        for check in sorted((one for one in Check if one.response is response), key=lambda one: one.id):
             text = textwrap.fill(f"{check.consequence} {check.fix}", 120, break_on_hyphens=False)
             example = EXAMPLES[check.id]
             code = example.code.replace("\n\n", "\n\n\n")  # As Ruff formats the page.
             blocks += [f"### {check.id}", f"```{example.language}\n{code}\n```", text]
-            if check.is_new:
-                blocks.append('This check fails only with `strict="0.7"`, and otherwise warns.')
     return introduction + MARKER + "\n" + "\n\n".join(blocks) + "\n"
 
 

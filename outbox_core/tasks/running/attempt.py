@@ -325,9 +325,7 @@ class Attempt:
         self._state.is_settled = postponed is None
         return postponed or self._follow_ons.success()
 
-    def _revocation_check(self) -> Callable[[], bool] | None:
-        if not self.run.runtime.checks.is_0_7:
-            return None
+    def _revocation_check(self) -> Callable[[], bool]:
         is_in_test = bool(self.task.app.outbox._substitute)  # noqa: SLF001 - `OutboxTest` sets it
         return RevocationWatch(self.run, is_in_test=is_in_test).is_revoked
 

@@ -130,7 +130,7 @@ class Failures:
         steps = self._steps.log.done_after(error)
         if not steps and isinstance(error, _INTERRUPTIONS):
             return None
-        return DoneAfter(steps, self._run.runtime.checks.is_strict)
+        return DoneAfter(steps, refuses_retry=True)
 
     def postponement(self, error: object) -> RetryLater | None:
         """Return the delay that an exception stands for. During a deploy, another worker may accept a new argument."""

@@ -140,7 +140,7 @@ def with_sent_tags(app: Any, name: str, options: dict[str, Any]) -> dict[str, An
     """Return the options of a call that is sent as a message, and check that no durable task loses their tags.
 
     A task that is called by name may be durable in its own service, so its tags are added to the headers. A worker then
-    stores the call, and ignores later ones with its id. Release 0.6.0 ran those, so that needs `strict="0.7"`.
+    stores the call, and ignores later ones with its id.
     """
     tags = given_tags(options)
     if not tags:
@@ -150,10 +150,6 @@ def with_sent_tags(app: Any, name: str, options: dict[str, Any]) -> dict[str, An
         problem = f"task {later['task']} does not inherit the tags of {name}, which is sent as a broker message"
         checks_of(app).report(Check.TAGS_NOT_INHERITED, later["task"], problem)
     if options.get("task_type"):
-        return options
-    if options.get("task_id") and not checks_of(app).is_0_7:
-        problem = f'task {name}: without strict="0.7", a message with tags and a given task id is not stored'
-        checks_of(app).report(Check.MESSAGE_BYPASSES_OPTIONS, name, problem)
         return options
     return {**options, "headers": {**(options.get("headers") or {}), SENT_TAGS: tags}}
 

@@ -113,18 +113,17 @@ def hash_arguments(function: object, args: Sequence[object], kwargs: Mapping[str
     return _entries(_plain_values(_named(function, args, kwargs)))
 
 
-def read_arguments(given: Given, *, splits_times: bool) -> Arguments:
+def read_arguments(given: Given) -> Arguments:
     """Return the hashes of a step's arguments.
 
-    With `splits_times`, the ISO timestamps in an argument get an entry of their own. They then tell the items of a
+    The ISO timestamps in an argument get an entry of their own. They then tell the items of a
     loop apart only if they differ between the items.
     """
     named = _named(*given)
     plain = _plain_values(named)
     others = {name: value for name, (value, _depth) in named.items() if name not in plain}
     keys = {name: key for name, value in others.items() if (key := _primary_key(value)) is not None}
-    if splits_times:
-        plain = dict(chain.from_iterable(_with_times_apart(name, value) for name, value in plain.items()))
+    plain = dict(chain.from_iterable(_with_times_apart(name, value) for name, value in plain.items()))
     budget = iter(range(_MAX_PARTS))
     content = [_content(value, budget) for value, _depth in named.values()]
     return Arguments(_entries(plain), _entries(keys), _hash(content, _CONTENT_CHARS))

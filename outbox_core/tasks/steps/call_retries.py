@@ -60,7 +60,7 @@ def restart_call(
     rerun = Rerun(run.store, run.entropy, opened.transaction)
     cause = TransitionValues(why=f"its caller {run.effect.task_id} was retried", operation=replay)
     rerun.restart(step.chord_id, ids, run.effect.queue, cause)
-    _check_restarted(run, rerun.restarted, is_automatic=not replay)
+    _check_restarted(run, rerun.restarted)
     missing = [part for part in chord.parts.values() if not part.succeeded and part.task_id in rerun.unstored]
     if missing and not rerun.found_remaining:
         raise InvalidInputError(
@@ -82,15 +82,13 @@ def is_stopped_for_good(rows: Sequence[StoredEffect]) -> bool:
     return bool(failed) and all(row.was_stopped for row in failed) and not all(row.undone_by for row in rows)
 
 
-def _check_restarted(run: ClaimedTask, tasks: Sequence[StoredEffect], *, is_automatic: bool) -> None:
+def _check_restarted(run: ClaimedTask, tasks: Sequence[StoredEffect]) -> None:
     """Fail a check if a called task has finished a step after its error, and no operator has named that step."""
     for task in tasks:
         done = done_after_error(with_paged_steps(run.store, task))
         if done.refuses_retry and done.steps:
             detail = f"called task {task.name} is retried, although {done.steps[0]!r} has followed its error"
-            run.runtime.checks.fail(
-                Check.HANDLED_STEP_RETRIED, task.name, detail, example=task.task_id, is_new=is_automatic
-            )
+            run.runtime.checks.fail(Check.HANDLED_STEP_RETRIED, task.name, detail, example=task.task_id)
 
 
 def _is_changed(step: StoredStep, chord: Chord, digests: Sequence[str]) -> bool:

@@ -46,7 +46,7 @@ class CheckedStepLog(RetryingStepLog):
         self._has_failed_for_call = False
         self._earlier_handlers: list[str] = []
         """The names of the steps that have handled an earlier failure of a step that this run has repeated."""
-        self.path.follows_no_call = self._checks.is_0_7
+        self.path.follows_no_call = True
         self._repeatable: set[StepKey] = set()
         """The steps that could run again before the open wait, because they are in a parallel branch."""
         self._refused: dict[StepKey, InvalidInputError] = {}
@@ -94,7 +94,7 @@ class CheckedStepLog(RetryingStepLog):
     @property
     def _may_omit_wait(self) -> bool:
         """Whether a run that does not return to its open wait may go on, where that cannot skip an answer."""
-        return self._checks.is_0_7 and self._is_strict and self.stopped is None
+        return self._is_strict and self.stopped is None
 
     def _is_sleep_over(self, step: StoredStep) -> bool:
         return step.kind is StepKind.SLEEP and step.until is not None and step.until <= self.now()
@@ -193,16 +193,16 @@ class CheckedStepLog(RetryingStepLog):
         has_other_key = self._keys.is_shifted(name, arguments.keys, stored_keys, is_moved=is_moved)
         is_misplaced = self._misplaced.is_misplaced(key, arguments, stored)
         if has_other_value or has_other_key or is_misplaced:
-            self._fail_arguments(name, is_new=not has_other_value)
+            self._fail_arguments(name)
 
     def _check_shortened_loops(self) -> None:
-        self._fail_arguments(self._values.take_shortened(), is_new=False)
-        self._fail_arguments(self._keys.take_shortened(), is_new=True)
+        self._fail_arguments(self._values.take_shortened())
+        self._fail_arguments(self._keys.take_shortened())
 
-    def _fail_arguments(self, name: str, *, is_new: bool) -> None:
+    def _fail_arguments(self, name: str) -> None:
         if name:
             detail = f"step {name!r} has a stored result, but is now called with different arguments"
-            self._fail(Check.STEP_ARGUMENTS_CHANGED, detail, is_new=is_new)
+            self._fail(Check.STEP_ARGUMENTS_CHANGED, detail)
 
     def note_retry(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         """Note the arguments with which the task is retried."""
@@ -216,8 +216,7 @@ class CheckedStepLog(RetryingStepLog):
         later = dropwhile(lambda step: step.label != failed.handled_by, stored)
         handlers = [step.label for step in later if step.in_handler and step.value] or [failed.handled_by]
         if harmful := [label for label in handlers if not self._is_harmless(split_label(label)[0])]:
-            if self._checks.is_strict:
-                self._earlier_handlers += [split_label(label)[0] for label in harmful]
+            self._earlier_handlers += [split_label(label)[0] for label in harmful]
             detail = f"step {failed.label!r} is retried, although step {harmful[0]!r} has handled its failure"
             self._fail(Check.HANDLED_STEP_RETRIED, detail)
 
@@ -238,9 +237,8 @@ class CheckedStepLog(RetryingStepLog):
             self._fail_retry([last.name], "it takes another path after a crash")
 
     def _fail_retry(self, names: Sequence[str], what: str) -> None:
-        if self._checks.is_0_7:
-            self._earlier_handlers += names
-        self._fail(Check.HANDLED_STEP_RETRIED, f"{what}, although step {names[0]!r} has handled an error", is_new=True)
+        self._earlier_handlers += names
+        self._fail(Check.HANDLED_STEP_RETRIED, f"{what}, although step {names[0]!r} has handled an error")
 
     def _check_late_undo(self, next_step: str) -> None:
         """An undo that follows a step of its name must be for the very next step."""
@@ -272,12 +270,12 @@ class CheckedStepLog(RetryingStepLog):
         if sys.exception() is not None and kind not in {StepKind.SLEEP, StepKind.WAIT_FOR}:
             self._report(Check.CALL_OUTSIDE_STEP, f"has a mistake: {detail}")
         else:
-            self._fail_for_call(detail, is_new=True)
+            self._fail_for_call(detail)
 
-    def _fail_for_call(self, detail: str, *, is_new: bool = False) -> None:
+    def _fail_for_call(self, detail: str) -> None:
         self._loose_call = ""
         self._has_failed_for_call = True
-        self._fail(Check.CALL_OUTSIDE_STEP, detail, is_new=is_new)
+        self._fail(Check.CALL_OUTSIDE_STEP, detail)
 
     def check_write(self, what: str) -> None:
         """Check a write that no earlier run has made, as a step that is not stored is checked."""
@@ -288,10 +286,10 @@ class CheckedStepLog(RetryingStepLog):
             self.leave_path(what)
         self.path.note_unrecorded(what)
 
-    def _fail(self, check: Check, detail: str, *, is_new: bool = False) -> None:
+    def _fail(self, check: Check, detail: str) -> None:
         name = self.task.name
         try:
-            self._checks.fail(check, name, f"task {name}: {detail}", example=self.run.effect.task_id, is_new=is_new)
+            self._checks.fail(check, name, f"task {name}: {detail}", example=self.run.effect.task_id)
         except StrictModeError as error:
             if self.stopped is None or self._is_waiting:  # Any other stop is not the task's doing.
                 self.refusal = self.refusal or error
@@ -354,7 +352,7 @@ class CheckedStepLog(RetryingStepLog):
     def done_after(self, error: BaseException) -> tuple[str, ...]:
         """Also name the steps for which the run was refused, and the check that has refused a call outside a step."""
         check = Check.CALL_OUTSIDE_STEP
-        is_refused = self._has_failed_for_call and self._checks.refuses(check, self.task.name, is_new=True)
+        is_refused = self._has_failed_for_call and self._checks.refuses(check, self.task.name)
         steps = tuple(dict.fromkeys([*self._earlier_handlers, *super().done_after(error)]))
         return (check.id, *steps) if is_refused else steps
 

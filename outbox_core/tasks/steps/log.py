@@ -10,7 +10,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.checks import checks_of
 from outbox_core.engine.run.branches import RunSuspended
 from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.engine.workflows.steps import MAX_STEPS, StepKind, StoredStep, require_name, require_room
@@ -154,7 +153,7 @@ class StepLog:
 
     def arguments(self, key: StepKey, given: Given) -> Arguments:  # noqa: ARG002 - for subclasses
         """Return the hashes of what a step is called with."""
-        return read_arguments(given, splits_times=checks_of(self.task.app).is_0_7)
+        return read_arguments(given)
 
     def pass_paged(self, key: StepKey, kind: StepKind, arguments: Arguments) -> StoredStep | None:  # noqa: ARG002 - an eager call has no pages
         """Pass and return a step if it is in a page. Otherwise it must be `entered`."""

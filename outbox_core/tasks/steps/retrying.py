@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.common.checks import checks_of
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.outcomes import Postponed
 from outbox_core.engine.run.branches import current_branches
@@ -47,8 +46,8 @@ _NEVER_RETRIED = (Ignore, Reject, Retry, RetryLater, StrictModeError)
 
 
 def has_retry_steps(task: Any) -> bool:
-    """Return the task's option `retry_steps`, or else the app's default."""
-    return task.retry_steps if isinstance(task.retry_steps, bool) else checks_of(task.app).is_0_7
+    """Return the task's option `retry_steps`, which is on unless it is False."""
+    return task.retry_steps is not False
 
 
 def prepare_step_retries(task: Any) -> None:
@@ -92,7 +91,7 @@ class RetryingStepLog(PagingStepLog):
         step = super()._begin(name, number, kind, arguments)
         self._after_errors.note_begun(step.key, self._numbers.branch(with_others=False), sys.exception())
         if step.in_handler and not self.is_stored(step):  # A run that is killed cannot report `done_after`.
-            return replace(step, blocks_retry=self.run.runtime.checks.is_strict and not self._is_harmless(name))
+            return replace(step, blocks_retry=not self._is_harmless(name))
         return step
 
     def _note_ended(self, step: StoredStep) -> None:
@@ -104,8 +103,7 @@ class RetryingStepLog(PagingStepLog):
     def _note_interrupted(self, step: StoredStep) -> None:
         super()._note_interrupted(step)
         error = sys.exception()
-        is_noted = self.run.runtime.checks.is_0_7 or step.key in self._options
-        if isinstance(error, asyncio.CancelledError) and step.kind not in WAITS and is_noted:
+        if isinstance(error, asyncio.CancelledError) and step.kind not in WAITS:
             self._cancelled.append((error, step))
 
     def _note_timeout(self, handled: BaseException | None) -> None:
@@ -331,7 +329,7 @@ class RetryingStepLog(PagingStepLog):
         return is_stopped_for_good(retry_transient(self.run.runtime.clock, math.inf, read))
 
     def _needs_despite(self, error: BaseException) -> bool:
-        return self.run.runtime.checks.is_strict and bool(self.done_after(error))
+        return bool(self.done_after(error))
 
     def done_after(self, error: BaseException) -> tuple[str, ...]:
         """Return the names of the steps that have finished after an error, except those that `allow` exempts."""

@@ -48,7 +48,6 @@ from outbox_core.worker.celery.scope import task_scope
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from outbox_core.common.checks import Strictness
     from outbox_core.common.libraries import LibraryProblem
     from outbox_core.engine.runtime import RunScope
     from outbox_core.settings import Settings
@@ -79,7 +78,7 @@ def install(  # noqa: PLR0913 - keyword options
     durable: str | Iterable[str] = (),
     periodic: bool = False,
     lifespan: Callable[..., AbstractAsyncContextManager[object]] | None = None,
-    strict: Strictness = False,
+    strict: bool | str = False,
     allow: str | Iterable[str] = (),
     ordered_ids: bool = False,
 ) -> Outbox:
@@ -87,17 +86,17 @@ def install(  # noqa: PLR0913 - keyword options
 
     ```python
     app = Celery("shop")
-    outbox = install(app, durable="shop.*", strict="0.7")
+    outbox = install(app, durable="shop.*")
     ```
 
     The app's workers and beat then run durable tasks and observers. This neither connects nor loads the app's
     configuration. `settings` defaults to the OUTBOX_* variables. `durable` holds the names or patterns, such as
     "shop.*", of tasks to make durable whatever their base class. With `periodic`, workers fire the durable entries of
     `beat_schedule` instead of beat. Each process enters `lifespan` before its first async task, which finds what it
-    yields in `self.lifespan`. With `strict`, a failed check raises StrictModeError instead of issuing an OutboxWarning.
-    `strict="0.7"` selects the checks and defaults of release 0.7, and `strict=True` those of release 0.6. `allow` holds
-    the ids of checks to exempt, each alone or as "id:task". With `ordered_ids`, default task ids are UUIDs of version
-    7, which need less of MongoDB's cache. If the process has no default app, this one becomes it.
+    yields in `self.lifespan`. `allow` holds the ids of checks to exempt, each alone or as "id:task". With any true
+    value of `strict`, the checks of code that plain Celery accepts raise StrictModeError instead of issuing an
+    OutboxWarning, and `outbox doctor` treats the warnings of checks as errors. With `ordered_ids`, default task ids are
+    UUIDs of version 7, which need less of MongoDB's cache. If the process has no default app, this one becomes it.
     Raises ConfigurationError.
     """
     if not isinstance(app, Celery):
@@ -114,7 +113,7 @@ def install(  # noqa: PLR0913 - keyword options
     outbox: Outbox = app.outbox
     if settings is not None and settings != outbox.settings:
         raise ConfigurationError("install() was already called for this app with other settings")
-    app.outbox_installation.tasks.checks.configure(strict=strict, allow=allow)
+    app.outbox_installation.tasks.checks.configure(strict=bool(strict), allow=allow)
     select_tasks(app, patterns)
     app.outbox_installation.is_periodic |= periodic
     if ordered_ids:
