@@ -1,4 +1,4 @@
-"""Apps for the tests of checks, and the assertion that a check fails in both of their modes."""
+"""Apps for the tests of checks, and the assertion that a check has its documented response."""
 
 from contextlib import ExitStack, contextmanager
 
@@ -6,18 +6,24 @@ import pytest
 from celery import Celery
 
 from outbox_core import OutboxWarning, StrictModeError
+from outbox_core.common.check_catalogue import Check, Response
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.harness.apps import installed
 from tests.tasks.deployment import published
 
+_RESPONSES = {check.id: check.response for check in Check}
+
+with_and_without_strict = pytest.mark.parametrize("shop", [False, True], ids=["default", "strict"], indirect=True)
+"""Marks a test of a check whose response depends on `strict`."""
+
 
 class Shop:
     """An app in the test kit. Its tasks are durable if their names begin with "shop."."""
 
-    def __init__(self, stack, *, strict, allow=()):
+    def __init__(self, stack, *, strict=False, allow=()):
         self.app = Celery("shop", broker="memory://", backend="outbox", set_as_current=False)
-        self.is_strict = strict
+        self.is_strict = bool(strict)
         settings = Settings(mongo_url="mongodb://127.0.0.1:1", hints=False)
         self.outbox = stack.enter_context(installed(self.app, settings, durable="shop.*", strict=strict, allow=allow))
         self.kit = stack.enter_context(OutboxTest(app=self.app, tenant="default"))
@@ -32,18 +38,20 @@ class Shop:
 
     @contextmanager
     def failing(self, entry, says=""):
-        """Expect the check with this entry of `allow` to raise or, without `strict`, to warn."""
-        with pytest.raises(StrictModeError) if self.is_strict else pytest.warns(OutboxWarning) as caught:
+        """Expect the check with this entry of `allow` to raise or to warn, according to its response and `strict`."""
+        response = _RESPONSES[entry.partition(":")[0]]
+        raises = self.is_strict if response is Response.RAISES_IF_STRICT else response is not Response.REPORTED
+        with pytest.raises(StrictModeError) if raises else pytest.warns(OutboxWarning) as caught:
             yield
-        text = str(caught.value if self.is_strict else caught[0].message)
+        text = str(caught.value if raises else caught[0].message)
         assert text.endswith(f"[{entry}]")
         assert says in text
 
 
-@pytest.fixture(params=[False, True], ids=["default", "strict"])
+@pytest.fixture
 def shop(request):
     with ExitStack() as stack:
-        yield Shop(stack, strict=request.param)
+        yield Shop(stack, strict=getattr(request, "param", False))
 
 
 @pytest.fixture

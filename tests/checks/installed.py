@@ -1,4 +1,4 @@
-"""An app that is installed with `strict` or `allow`."""
+"""An app whose tasks are all durable, and the result of its checks in `doctor`."""
 
 from contextlib import closing, contextmanager
 

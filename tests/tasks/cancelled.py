@@ -12,7 +12,7 @@ from outbox_core import install
 from tests.tasks.shop import HANDLERS, note
 
 
-def register(app, strict):
+def register(app):
     @asynccontextmanager
     async def lifespan():
         yield os.getpid()
@@ -36,14 +36,14 @@ def register(app, strict):
             time.sleep(0.02)
         return "returned"
 
-    install(app, lifespan=lifespan, **({"strict": strict} if strict else {}))
+    install(app, lifespan=lifespan)
     for function in (coroutine, checking):
         options = {"on_failure": HANDLERS["on_failure"], "on_success": HANDLERS["on_success"]}
         app.task(function, name=function.__name__, bind=True, shared=False, autoretry_for=(Exception,), **options)
 
 
-def prepared(shop, strict=None):
+def prepared(shop):
     with (shop.folder / "tasks.py").open("a") as module:
-        module.write(f"from tests.tasks import cancelled\ncancelled.register(app, {strict!r})\n")
-    register(shop.app, strict)
+        module.write("from tests.tasks import cancelled\ncancelled.register(app)\n")
+    register(shop.app)
     return shop

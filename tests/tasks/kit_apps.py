@@ -9,10 +9,10 @@ from outbox_core.settings import Settings
 
 
 @contextmanager
-def installed_app(*, strict):
+def installed_app():
     app = Celery("shop", broker="memory://", backend="outbox", set_as_current=False)
     declare = app.task
     app.task = lambda *args, **options: declare(*args, **{"shared": False, **options})
     settings = Settings(mongo_url="mongodb://127.0.0.1:1", hints=False)
-    with closing(install(app, settings, durable="shop.*", strict=strict)):
+    with closing(install(app, settings, durable="shop.*")):
         yield app

@@ -28,7 +28,7 @@ def hold_for_ever(task, *_):
 
 
 def register(app):  # noqa: C901 - a list of tasks
-    install(app, strict=True)
+    install(app)
     options = {"bind": True, "shared": False}
 
     @app.task(name="tidy", **options)

@@ -13,9 +13,9 @@ DURING = "is running when the call is cancelled"
 AFTER = "has just ended when the call is cancelled"
 
 
-@pytest.fixture(params=["0.7", False])
-def app(request):
-    with installed_app(strict=request.param) as app:
+@pytest.fixture
+def app():
+    with installed_app() as app:
         yield app
 
 

@@ -25,7 +25,7 @@ PAST = datetime(2001, 2, 3, tzinfo=UTC)
 
 @pytest.fixture
 def app():
-    with installed_app(strict="0.7") as app:
+    with installed_app() as app:
         yield app
 
 
@@ -34,11 +34,10 @@ def is_real():
 
 
 @pytest.mark.parametrize(
-    ("strict", "real_clock", "follows"),
-    [("0.7", None, True), ("0.7", False, False), (True, None, False), (False, None, False), (False, True, True)],
+    ("options", "follows"), [({}, True), ({"real_clock": True}, True), ({"real_clock": False}, False)]
 )
-def test_the_default_depends_on_strict(strict, real_clock, follows):
-    with installed_app(strict=strict) as app, OutboxTest(app=app, real_clock=real_clock) as kit:
+def test_the_process_follows_the_kits_clock_unless_the_test_declines(app, options, follows):
+    with OutboxTest(app=app, **options) as kit:
         assert (datetime.now(UTC) == kit.now) is follows
     assert is_real()
 
@@ -124,7 +123,7 @@ def test_the_clock_is_restored_after_errors(app):
     with pytest.raises(KeyError), OutboxTest(app=app):
         raise KeyError
     assert is_real()
-    with installed_app(strict="0.7") as broken:
+    with installed_app() as broken:
         broken.conf.imports = ["a_missing_module"]
         with pytest.raises(ImportError), OutboxTest(app=broken):
             pass

@@ -27,7 +27,7 @@ def sleeps(task, number):
 
 
 def work(count, body=empty, *, has_countdown=False, run=OutboxTest.run_to_the_end, **options):
-    with installed_app(strict="0.7") as app:
+    with installed_app() as app:
         task = app.task(name="shop.job", bind=True, shared=False, **options)(body)
         with OutboxTest(app=app) as kit, cProfile.Profile() as profile:
             results = [task.apply_async((one,), countdown=one * has_countdown) for one in range(count)]
@@ -60,7 +60,7 @@ def test_two_limits_cost_little():
 
 
 def test_a_call_starts_when_the_clock_stops_just_as_its_rate_allows_it():
-    with installed_app(strict="0.7") as app:
+    with installed_app() as app:
         task = app.task(name="shop.job", bind=True, limit=Limit("slow", rate_limit="20/m", burst=2))(empty)
         with OutboxTest(app=app) as kit:
             results = [task.delay(one) for one in range(4)]

@@ -24,9 +24,9 @@ class GatewayError(Exception):
         return f"status {self.status}"
 
 
-@pytest.fixture(params=["0.7", True, False])
-def app(request):
-    with installed_app(strict=request.param) as app:
+@pytest.fixture
+def app():
+    with installed_app() as app:
         yield app
 
 

@@ -53,7 +53,7 @@ def test_a_thread_notices_a_termination_a_time_limit_and_a_lost_claim(deploy):
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
 def test_a_plain_revocation_sets_is_cancelled_and_cancels_no_coroutine(deploy, pool):
-    shop = prepared(deploy(backend="outbox"), strict="0.7")
+    shop = prepared(deploy(backend="outbox"))
     shop.worker("-P", pool)
     result = started(shop, shop.checking.delay(600))
     shop.app.outbox.revoke(result.id)

@@ -86,7 +86,6 @@ def takes_the_result(_self, result):
 
 @_task
 def loops_over_changed_items(self):
-    _actor.get().runtime.checks.configure(strict=True, allow=())
     is_resumed = "nap" in _steps(_actor.get().scene)
     for item in (1, 2, 9 if is_resumed else 3, 4, 5):
         self.step.run("send", int, item)

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.promise("T35")
 
 @pytest.fixture
 def app():
-    with installed_app(strict="0.7") as app:
+    with installed_app() as app:
         yield app
 
 
