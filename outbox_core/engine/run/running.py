@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import replace
@@ -65,6 +66,8 @@ _JITTER_LOW, _JITTER_WIDTH = 0.8, 0.4
 
 _unknown_log = logging.getLogger("outbox.unknown")
 
+_RANDOM_UUID = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[47][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}", re.IGNORECASE)
+
 
 class assigned(Generic[_T]):  # noqa: N801 - used as a function, like `contextlib.suppress`
     """Set a context variable for the duration of the block. Each run uses many, and a generator would be slower."""
@@ -83,6 +86,19 @@ class assigned(Generic[_T]):  # noqa: N801 - used as a function, like `contextli
 def acting_for(tenant_id: str) -> AbstractContextManager[None]:
     """Make the tenant the default for task calls in the block."""
     return assigned(current_tenant, tenant_id)
+
+
+def tenants_to_search(task_id: str, tenant_id: str | None = None, caller: str | None = None) -> tuple[str | None, ...]:
+    """Return the tenants in which to look for a task id, in order. None stands for all tenants.
+
+    `tenant_id` is the tenant that the caller has named, and `caller` is its own, by default the current one.
+    Tenants choose ids such as "export-17" independently, so a named tenant finds only its own calls and those of the
+    default tenant. A random UUID belongs to one call, whatever its tenant.
+    """
+    caller = caller or current_tenant.get()
+    if tenant_id is not None or caller == DEFAULT_TENANT or _RANDOM_UUID.fullmatch(task_id):
+        return (tenant_id,)
+    return (caller, DEFAULT_TENANT)
 
 
 @contextmanager

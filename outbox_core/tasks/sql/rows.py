@@ -120,7 +120,7 @@ class TestCalls(SqlCalls, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SqlSignal:
-    """A signal for a task of `tenant_id` or, if that is None, of the sender's `own_tenant` or the only one with it."""
+    """A signal for a task of `tenant_id` or, if that is None, of a tenant that the sender's `own_tenant` may mean."""
 
     task_id: str
     signal: Signal

@@ -24,7 +24,7 @@ from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
-from outbox_core.engine.run.running import current_tenant
+from outbox_core.engine.run.running import current_tenant, tenants_to_search
 from outbox_core.engine.workflows.steps import (
     DELIVER,
     MAX_SIGNAL_BYTES,
@@ -82,8 +82,9 @@ class SignalMethods(OutboxBase):
         outbox.signal(result.id, "approved", "ada")
         ```
 
-        A repeated `signal_id` adds nothing. `tenant` is needed only if several have this task id. Raises
-        EffectNotFoundError for an unknown task, and InvalidInputError for a finished or cancelled one.
+        A repeated `signal_id` adds nothing. `tenant` is needed if several have this task id, or if a named tenant's
+        task signals an id that another named tenant has chosen. Raises EffectNotFoundError for an unknown task, and
+        InvalidInputError for a finished or cancelled one.
 
         Returns True if the task has this signal, and False if a different one with its `signal_id` came first.
         Returns None if that is not known, as for a new signal in a transaction. When a task sends a signal to a call
@@ -110,7 +111,8 @@ class SignalMethods(OutboxBase):
     def _store_signal(self, sent: SqlSignal, within: object) -> bool | None:
         if self._stored_in_sql(within, lambda: [encode_signal(sent)]):
             return None
-        texts = texts_about(sent.task_id, sent.tenant_id)
+        searched = tenants_to_search(sent.task_id, sent.tenant_id)
+        texts = list(dict.fromkeys(text for tenant_id in searched for text in texts_about(sent.task_id, tenant_id)))
         if within is None and self._stored_behind_rows(texts, lambda: [encode_signal(sent)]):
             return None
         try:
@@ -253,6 +255,14 @@ def undelivered_signals(store: TenantStore, task_id: str) -> int:
 
 
 def _find(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:
+    """Find a task in the given tenant, or else in the first of those that the sender may mean."""
+    for searched in tenants_to_search(task_id, tenant_id):
+        if recipient := _find_in(store, searched, task_id, signal_id, within):
+            return recipient
+    raise EffectNotFoundError(f"there is no task {task_id}, or its chain has not reached it yet")
+
+
+def _find_in(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient | None:
     """Find a task in the given tenant, or else in the current one or the only one that has it."""
     tenant = store.tenant(tenant_id or current_tenant.get())
     read = partial(tenant.effects.recipient, task_id, signal_id=signal_id)
@@ -269,8 +279,6 @@ def _find(store: Store, tenant_id: str | None, task_id: str, signal_id: str, wit
         recipient = store.tenant(owners[0]).effects.recipient(task_id, signal_id=signal_id) if owners else None
     if recipient is None and (merged := followed(store.results, task_id, tenant_id)):
         recipient = store.tenant(merged.tenant_id).effects.recipient(merged.task_id, signal_id=signal_id)
-    if recipient is None:
-        raise EffectNotFoundError(f"there is no task {task_id}, or its chain has not reached it yet")
     return recipient
 
 
