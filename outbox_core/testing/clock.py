@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import sys
 import threading
-import warnings
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from importlib import metadata
@@ -14,7 +12,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from pydantic_core import core_schema
 
-from outbox_core.errors import ConfigurationError, OutboxWarning
+from outbox_core.errors import ConfigurationError
 from outbox_core.stores.memory.clock import MemoryClock
 
 if TYPE_CHECKING:
@@ -53,6 +51,7 @@ class KitClock(MemoryClock):
         """Make the process's clock follow this one in the block.
 
         A test that already controls the time keeps that control, unless it has passed `real_clock=True` explicitly.
+        Raises ConfigurationError without the extra `testing`.
         """
         with ExitStack() as stack:
             if traveller := self._start_travel(stack, is_explicit=is_explicit):
@@ -64,8 +63,13 @@ class KitClock(MemoryClock):
 
     def _start_travel(self, stack: ExitStack, *, is_explicit: bool) -> Traveller | None:
         if not _has_time_machine():
-            _report_missing_library()
-            return None
+            is_frozen = getattr(sys.modules.get("freezegun.api"), "freeze_factories", None)
+            if is_frozen and not is_explicit:
+                return None
+            raise ConfigurationError(
+                "OutboxTest needs time-machine 3.6 or newer, so that datetime.now() follows its clock; "
+                "install effect-outbox[testing], or pass real_clock=False"
+            )
         import time_machine  # noqa: PLC0415 - it is an extra
 
         is_test_travelling = time_machine.escape_hatch.is_travelling() and not self._followed
@@ -99,16 +103,3 @@ def _has_time_machine() -> bool:
         return tuple(map(int, re.findall(r"\d+", metadata.version("time-machine")))) >= (3, 6)
     except metadata.PackageNotFoundError:
         return False
-
-
-@cache
-def _report_missing_library() -> None:
-    """Warn once. The test continues even if warnings are errors."""
-    message = (
-        "OutboxTest: datetime.now() and time.time() do not follow the kit's clock, because time-machine 3.6 or "
-        "newer is missing; install effect-outbox[testing], or pass real_clock=False"
-    )
-    try:
-        warnings.warn(message, OutboxWarning, stacklevel=1)
-    except OutboxWarning:
-        logging.getLogger("outbox.testing").warning(message)

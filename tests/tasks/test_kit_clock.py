@@ -4,7 +4,6 @@ import asyncio
 import os
 import sys
 import time
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from importlib import metadata
@@ -15,9 +14,8 @@ import pytest
 import time_machine
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
-from outbox_core import OutboxWarning
+from outbox_core import ConfigurationError
 from outbox_core.testing import OutboxTest, clock
-from outbox_core.testing.clock import _report_missing_library
 from tests.tasks.kit_apps import installed_app
 
 PAST = datetime(2001, 2, 3, tzinfo=UTC)
@@ -139,20 +137,19 @@ def test_a_test_that_controls_the_time_keeps_it_unless_it_asks(app):
         assert datetime.now(UTC) == PAST
 
 
-@pytest.mark.parametrize("action", ["always", "error"])
-@pytest.mark.parametrize("version", [metadata.PackageNotFoundError, ["2.19.0"] * 2])
-def test_a_missing_or_old_library_is_reported_once(app, monkeypatch, caplog, action, version):
+@pytest.mark.parametrize("version", [metadata.PackageNotFoundError, lambda _: "2.19.0"], ids=["missing", "old"])
+def test_without_the_library_the_kit_starts_only_if_its_clock_is_not_followed(app, monkeypatch, version):
     monkeypatch.setattr(metadata, "version", mock.Mock(side_effect=version))
     monkeypatch.setattr(clock, "_has_time_machine", clock._has_time_machine.__wrapped__)
-    _report_missing_library.cache_clear()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter(action, OutboxWarning)
-        for _ in range(2):
-            with OutboxTest(app=app) as kit:
-                kit.run_for("1h")
-                assert is_real()
-    (said,) = [*(str(one.message) for one in caught), *caplog.messages]
-    assert "effect-outbox[testing]" in said
+    advice = r"install effect-outbox\[testing\], or pass real_clock=False"
+    with pytest.raises(ConfigurationError, match=advice), OutboxTest(app=app):
+        pass
+    with OutboxTest(app=app, real_clock=False) as kit:
+        kit.run_for("1h")
+        assert is_real()
+    monkeypatch.setitem(sys.modules, "freezegun.api", SimpleNamespace(freeze_factories=["active"]))
+    with OutboxTest(app=app):
+        assert is_real()
 
 
 def test_run_for_does_not_replay_a_held_call_every_minute(app):
