@@ -11,9 +11,7 @@ from outbox_core.common.django_threads import mongo_sessions
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.running import current_transaction
-from outbox_core.errors import (
-    InvalidInputError,
-)
+from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks import framework
 
@@ -67,6 +65,8 @@ def _obstacle(outbox: OutboxBase, session: Any) -> str:
         try:
             with outbox.store.tenant(DEFAULT_TENANT).transactions.adopt(session):
                 known[key] = ""
+        except StrictModeError:  # The session may well be usable, so the call must not be sent outside it.
+            raise
         except InvalidInputError as error:
             known[key] = str(error)
     return known[key]

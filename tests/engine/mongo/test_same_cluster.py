@@ -14,10 +14,11 @@ import pytest
 from celery import Celery, chord
 from pymongo import AsyncMongoClient, MongoClient
 
-from outbox_core import DurableTask, InvalidInputError, OutboxWarning, install
+from outbox_core import DurableTask, InvalidInputError, StrictModeError, install
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
 from outbox_core.engine.mongo import same_cluster
+from outbox_core.tasks.sending.joining import django_transaction
 from tests.deploy.test_shards import Member
 from tests.stores.mongo.test_database_access import admin  # noqa: F401 - a fixture
 from tests.tasks.deployment import free_ports
@@ -190,8 +191,14 @@ def test_unverified_session_fires_for_a_narrower_user_who_is_checked_once_that_i
         admin.outbox.command({"createUser": "narrow", "pwd": "narrow", "roles": ["events"]})
         narrow = f"mongodb://narrow:narrow@localhost:{port}/?authSource=outbox&directConnection=true"
         with MongoClient(narrow) as client, client.start_session() as session, session.start_transaction():
-            with pytest.warns(OutboxWarning, match="unverified-session"):
-                assert not shop.outbox.append("acme", session=session, **EVENT).duplicate
+            with pytest.raises(StrictModeError, match="unverified-session"):
+                shop.outbox.append("acme", session=session, **EVENT)
+            with monkeypatch.context() as patch:
+                patch.setattr("outbox_core.tasks.sending.joining.mongo_sessions", lambda: [session])
+                with pytest.raises(StrictModeError, match="unverified-session"):
+                    django_transaction(shop.outbox)
+            shop.outbox.runtime.checks.configure(strict=False, allow=["unverified-session"])
+            assert not shop.outbox.append("acme", session=session, **EVENT).duplicate
             admin.outbox.command("updateUser", "narrow", roles=["readWrite"])
             monkeypatch.setattr(same_cluster, "_reads_marker", lambda *_: False)
             with pytest.raises(InvalidInputError, match="not the outbox's"):
