@@ -25,7 +25,7 @@ class ReusedId(NamedTuple):
     first_name: str
 
     def fail(self, checks: Checks) -> None:
-        """Warn, or with `strict` raise StrictModeError. Inside `failing_last`, that happens when the block ends."""
+        """Raise StrictModeError, unless it is allowed. Inside `failing_last`, that happens when the block ends."""
         if (found := _found.get()) is None:
             checks.fail(Check.REUSED_ID, self.name, self._detail, example=self.reused_id)
         else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sending.joining import is_in_transaction
 
 if TYPE_CHECKING:
@@ -19,4 +20,6 @@ def check_no_transaction(runtime: Runtime, method: str, advice: str = "", *, cha
     if is_in_transaction():
         change = change or f"outbox.{method}() is called"
         detail = f"{change} inside a transaction" + (f" ({advice})" if advice else "")
+        if attempt := current_attempt.get():
+            detail = f"task {attempt.task.name}: {detail}"
         runtime.checks.fail(Check.CHANGE_OUTSIDE_TRANSACTION, method, detail)

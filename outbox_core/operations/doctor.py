@@ -281,16 +281,14 @@ class Doctor:
         """Yield one result for the checks that fail. Those that workers have counted are among the alarms."""
         checks = self._outbox.runtime.checks
         fixes: dict[str, str] = {}
-        is_refused = False
         try:
             for finding in self._findings():
-                is_refused |= checks.refuses(finding.check, finding.subject)
                 if not checks.allows(finding.check, finding.subject):
                     fixes[f"{finding.problem} [{finding.key}]"] = finding.check.fix
         except OutboxError as error:
             yield "further checks", CheckResult("warning", f"they cannot be made: {error}", "check the server")
         if fixes:
-            status = "error" if is_refused else "warning"
+            status = "error" if checks.is_strict else "warning"
             listed = list(fixes)[:_MAX_FINDINGS]
             more = f" {len(fixes) - len(listed)} more are not listed." if len(fixes) > len(listed) else ""
             distinct_fixes = dict.fromkeys(fixes[problem] for problem in listed)
@@ -473,7 +471,9 @@ class Doctor:
             for one in self._overview.conditions
         ]
         fix = "see docs/runbook.md; an alarm ends 15 minutes after its cause"
-        return finding_of(active, "active:", fix, "warning") or CheckResult("ok", "none")
+        has_failed_check = any(one.alarm == Alarm.FAILED_CHECK for one in self._overview.conditions)
+        is_error = has_failed_check and self._outbox.runtime.checks.is_strict
+        return finding_of(active, "active:", fix, "error" if is_error else "warning") or CheckResult("ok", "none")
 
     def _relay(self) -> CheckResult:
         calls = self._outbox.postgres.calls

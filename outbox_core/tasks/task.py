@@ -112,7 +112,7 @@ class DurableTask(Task):
     transactional = False
     """Whether writes through `self.transaction` commit with the outcome, exactly once."""
     retry_steps: bool | None = None
-    """Whether a step is retried before the function sees its error. The default is True with `strict="0.7"`."""
+    """Whether a step is retried before the function sees its error. It is, unless this is False."""
     concurrency: int | None = None
     """How many calls may run at a time, on all workers together."""
     per_tenant = False
@@ -238,9 +238,9 @@ class DurableTask(Task):
 
     @_Default
     def is_cancelled(self) -> bool:
-        """Whether the run should end, because it was terminated, has lost its claim or has passed a time limit.
+        """Whether the run should end, because it was cancelled, has lost its claim or has passed a time limit.
 
-        Under `strict="0.7"`, any cancellation sets it. A run that has seen that and returns counts as cancelled.
+        A run that has seen its cancellation and returns counts as cancelled.
         """
         check = value_in_run(self, current_check, "is_cancelled")
         return check is not None and check.is_cancelled()

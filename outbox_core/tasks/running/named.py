@@ -67,7 +67,7 @@ class KeyGiver:
         return not is_own and not self._names.intersection(worker.tasks).issubset(worker.keyed)
 
     def _keys_or_skip(self, call: StoredEffect) -> CallKeys | None:
-        """A call that `strict` refuses is skipped, and fails under its own claim."""
+        """A call that a check refuses is skipped, and fails under its own claim."""
         run = self._run
         is_own = call.effect_id == run.effect.effect_id
         is_suspect = run.effect.attempts >= SUSPECT_ATTEMPTS  # Another call's key function may end the process.

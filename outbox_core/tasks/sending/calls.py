@@ -308,7 +308,7 @@ def _check(task: DurableTask, tenant_id: str, options: Mapping[str, Any]) -> Non
         raise InvalidInputError("deadline: one call of a batch cannot be terminated; pass expires")
     if task.outbox_flow.batch and _has_own_time_limit(task, options):
         detail = f"task {task.name}: a time limit applies to a whole batch, not to one call"
-        checks_of(task.app).report(Check.UNKNOWN_CALL_OPTION, task.name, detail)
+        checks_of(task.app).fail(Check.UNKNOWN_CALL_OPTION, task.name, detail)
     if "ordering_key" in options:
         task.outbox_flow.key(TASKS, options["ordering_key"])
     for name in _FOLLOW_ONS.keys() & options.keys():

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def check_definition(cls: Any, checks: Checks, *, is_durable: bool) -> None:
-    """Check a task's class. With `strict`, raises StrictModeError."""
+    """Check a task's class. May raise StrictModeError."""
     if str(cls.name).startswith(LIBRARY_PREFIXES):
         return
     for check, problem in _problems(cls, is_durable=is_durable):
@@ -31,12 +31,12 @@ def check_definition(cls: Any, checks: Checks, *, is_durable: bool) -> None:
 def _problems(cls: Any, *, is_durable: bool) -> Iterator[tuple[Check, str]]:
     for problem in unknown_options(cls, is_durable=is_durable):
         yield Check.UNKNOWN_OPTION, problem
-    for problem in ignored_options(cls, is_durable=is_durable):
-        yield Check.IGNORED_OPTION, problem
     if not is_durable:
         if options := ", ".join(options_needing_durability(cls)):
             yield Check.OPTION_NEEDS_DURABLE, f"it has {options}"
         return
+    for problem in ignored_options(cls):
+        yield Check.IGNORED_OPTION, problem
     if cls.unique_key is None:
         if cls.debounce is not None and not cls.ordering_key and _parameters(cls):
             yield Check.DEBOUNCE_WITHOUT_KEY, "it has parameters and debounce, but no unique_key"

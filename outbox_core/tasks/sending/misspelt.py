@@ -29,12 +29,9 @@ _TASK_OPTIONS = (
     "ordering_key",
     "on_dead_letter",
     "keep_for",
+    "retry_steps",
     *UNIQUE_OPTIONS,
 )
-_NEW_TASK_OPTIONS = ("retry_steps",)
-"""Release 0.6 lacked these, so a mistake with one must not fail a check that `strict=True` enforces."""
-_NEW_CALL_OPTIONS = ("deadline", "undo")
-"""The same holds for these options of a call."""
 _CALL_OPTIONS = ("tenant", "session", "ordering_key", "durable", *UNIQUE_OPTIONS)
 _ONLY_FOR_CALLS = ("tenant", "session", "countdown", "eta")
 _LIMIT_KEYS = ("concurrency_key", "rate_limit_key", "limit_key")
@@ -55,6 +52,7 @@ _NAMES_FROM_BOTS = ("max_attempts", "max_retry", "backoff")
 _RETRY_OPTIONS = ("autoretry_for", "dont_autoretry_for", "retry_backoff", "retry_backoff_max", "retry_jitter")
 _CELERY_TASK_OPTIONS = ("queue", "max_retries", "rate_limit", "time_limit", "soft_time_limit", *_RETRY_OPTIONS)
 _CELERY_CALL_OPTIONS = ("queue", "task_id", "eta", "countdown", "expires", "priority", "time_limit", "soft_time_limit")
+_DURABLE_CALL_OPTIONS = ("deadline", "undo", *_CELERY_CALL_OPTIONS)
 _ONLY_FOR_TASKS = frozenset({"limit", "batch", "rate_limit", "max_retries", *_RETRY_OPTIONS})
 _CELERYS = frozenset({*dir(Task), "queue", *_RETRY_OPTIONS})
 _DEFAULTS = (None, False, "started", "block")
@@ -79,30 +77,19 @@ def unknown_options(cls: Any, *, is_durable: bool) -> Iterator[str]:
 
 
 def _unknown_option(cls: Any, name: str, *, is_durable: bool) -> str:
-    if name in _TASK_OPTIONS or name in _NEW_TASK_OPTIONS:
+    if name in _TASK_OPTIONS:
         return ""
     if is_durable and (problem := _misplaced_object(cls, name) or _wrong_value(cls, name)):
         return problem
-    return _misspelling(cls, name, (*_TASK_OPTIONS, *(_CELERY_TASK_OPTIONS if is_durable else ())))
-
-
-def ignored_options(cls: Any, *, is_durable: bool) -> Iterator[str]:
-    """Describe the options of other products, and the mistakes with new options, that `unknown_options` omits."""
-    if not is_durable:
-        given = (name for name in _NEW_TASK_OPTIONS if is_decorator_option(cls, name) and getattr_static(cls, name))
-        yield from (f"{name} needs a durable task (add the task to durable=)" for name in given)
-        return
-    problems = {name: f"{name} is not an option ({advice})" for name, advice in foreign_task_options(cls)}
-    for name in _own_attributes(cls):
-        is_candidate = name not in _NEW_TASK_OPTIONS and is_decorator_option(cls, name)
-        if is_candidate and (problem := _misspelling(cls, name, _NEW_TASK_OPTIONS)) and not is_own_name(cls, name):
-            problems[name] = problem
-    yield from (problem for name, problem in problems.items() if not _unknown_option(cls, name, is_durable=True))
-
-
-def _misspelling(cls: Any, name: str, options: tuple[str, ...]) -> str:
-    near = _nearest(name, options)
+    near = _nearest(name, (*_TASK_OPTIONS, *(_CELERY_TASK_OPTIONS if is_durable else ())))
     return f"{name} is not an option (did you mean {near}?)" if near and not _is_helper(cls, name, near) else ""
+
+
+def ignored_options(cls: Any) -> Iterator[str]:
+    """Describe the options of other products that a durable task has, and that `unknown_options` omits."""
+    for name, advice in foreign_task_options(cls):
+        if not _unknown_option(cls, name, is_durable=True):
+            yield f"{name} is not an option ({advice})"
 
 
 def _is_helper(cls: Any, name: str, option: str) -> bool:
@@ -158,17 +145,11 @@ def check_call_options(
     for name in options:
         if problem := _call_option_problem(name, is_durable=is_durable):
             checks_of(app).fail(Check.UNKNOWN_CALL_OPTION, task_name, f"task {task_name}: {problem}")
-        elif is_durable and name not in stamps and (advice := _advice_for_call(app, task_name, name)):
+        elif is_durable and name not in stamps and (advice := advice_for_call(name)):
+            if is_own_name(type(app.tasks.get(task_name)), name):
+                continue
             detail = f"task {task_name}: {name} is not an option of a call ({advice})"
             checks_of(app).fail(Check.IGNORED_OPTION, task_name, detail)
-
-
-def _advice_for_call(app: Any, task_name: str, name: str) -> str:
-    if name in _NEW_TASK_OPTIONS:
-        return "pass it to the task's decorator"
-    near = _nearest(name, _NEW_CALL_OPTIONS)
-    advice = f"did you mean {near}?" if near else advice_for_call(name)
-    return advice if advice and not is_own_name(type(app.tasks.get(task_name)), name) else ""
 
 
 @lru_cache(maxsize=1_000)
@@ -181,7 +162,7 @@ def _call_option_problem(name: str, *, is_durable: bool) -> str:
         return f"{name} is an option of a task, not of a call"
     if is_durable and name in _LIMIT_KEYS:
         return f"{name} is not an option ({_LIMIT_KEY_HINT})"
-    near = _nearest(name, (*_CALL_OPTIONS, *(_CELERY_CALL_OPTIONS if is_durable else ())))
+    near = _nearest(name, (*_CALL_OPTIONS, *(_DURABLE_CALL_OPTIONS if is_durable else ())))
     if is_durable:
         near = _OTHER_CALL_NAMES.get(name, near)
     return f"{name} is not an option of a call (did you mean {near}?)" if near else ""

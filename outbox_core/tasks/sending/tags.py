@@ -101,14 +101,11 @@ def _in_order_of_keeping(task: Any, tags: Mapping[str, str], given: Mapping[str,
     """Fail the check for too many tags, and put first those to keep.
 
     The inherited keys come first, so that the call is still cancelled and erased with its caller. The tags that a task
-    declares come last, even if inherited. They never make a call raise, because release 0.7.0 ignored them.
+    declares come last, even if inherited.
     """
+    _fail_check(task, TOO_MANY_TAGS)
     declared = {tag for one in list(task.app.tasks.values()) for tag in _declared_tags(one).items()}
     of_calls = {key: value for key, value in tags.items() if key in given or (key, value) not in declared}
-    if len(of_calls) > MAX_TAGS:
-        _fail_check(task, TOO_MANY_TAGS)
-    else:
-        report_tags(task.app, task.name, TOO_MANY_TAGS)
     return {**of_calls, **tags}
 
 
