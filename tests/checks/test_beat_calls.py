@@ -10,7 +10,7 @@ pytestmark = pytest.mark.long
 ENTRIES = """
 import os
 from outbox_core import DurableTask, install
-install(app, periodic=os.environ.get("PERIODIC") != "no", strict=True)
+install(app, periodic=os.environ.get("PERIODIC") != "no")
 
 @app.task(name="mark", base=DurableTask, rate_limit=os.environ.get("RATE"))
 def mark(what): ...

@@ -5,6 +5,7 @@ from celery import chain, chord, group
 
 from outbox_core import OutboxWarning
 from outbox_core.tasks import results
+from tests.checks.conftest import with_and_without_strict
 from tests.tasks.deployment import published
 
 pytestmark = pytest.mark.promise("T29")
@@ -29,9 +30,12 @@ def in_transaction(shop, body):
         ("shop.work", {"tenant_id": "acme"}, "did you mean tenant?"),
         ("shop.work", {"max_retries": 9}, "an option of a task"),
         ("shop.work", {"concurrency_key": "ann"}, "per_key=True"),
+        ("shop.work", {"retry_steps": True}, "an option of a task"),
+        ("shop.work", {"dealine": "1h"}, "did you mean deadline?"),
         ("plain", {"tenant": "acme"}, "tenant needs a durable task"),
     ],
 )
+@with_and_without_strict
 def test_unknown_call_option_fires(shop, name, options, says):
     with shop.failing(f"unknown-call-option:{name}", says):
         shop.task(name).apply_async((1,), **options)
@@ -45,6 +49,7 @@ def test_unknown_call_option_passes_for_a_property(shop):
 
 
 @pytest.mark.parametrize("call", [lambda task: task.delay(1), lambda task: chain(task.si(1), task.si(2)).delay()])
+@with_and_without_strict
 def test_ordinary_call_in_transaction_fires(shop, call):
     ping = shop.task("ping")
     with shop.failing("ordinary-call-in-transaction:ping"):
@@ -82,10 +87,16 @@ def test_change_outside_transaction_fires(shop, method):
     shop.outbox.subscribe("acme", "old", shop.task(), types=["order.placed"])
     with shop.failing(f"change-outside-transaction:{method}"):
         in_transaction(shop, lambda: CHANGES[method](shop))
-    if shop.is_strict:
-        assert [(one.sub_id, one.match.types) for one in shop.outbox.subscriptions("acme")] == [
-            ("old", ("order.placed",))
-        ]
+    assert [(one.sub_id, one.match.types) for one in shop.outbox.subscriptions("acme")] == [("old", ("order.placed",))]
+
+
+def test_change_outside_transaction_fires_in_a_transactional_task_and_names_it(shop):
+    def plan():
+        CHANGES["schedule"](shop)
+
+    shop.task("shop.plan", plan, transactional=True).delay()
+    shop.kit.run_to_the_end()
+    shop.kit.assert_dead("shop.plan", says="task shop.plan: outbox.schedule() is called inside a transaction")
 
 
 def test_change_outside_transaction_passes_if_that_is_stated(shop):
@@ -114,7 +125,7 @@ def test_map_ignores_options_fires(shop, options, canvas):
     signature = canvas(shop.task(**options), shop.task("shop.first"))
     with shop.failing("map-ignores-options:shop.work", next(iter(options))):
         signature.apply_async()
-    assert bool(shop.kit.effects()) != shop.is_strict
+    assert not shop.kit.effects()
 
 
 def test_map_ignores_options_passes_for_a_group_and_for_a_rate_limit(shop):
@@ -139,7 +150,7 @@ def test_unique_call_not_merged_fires(shop, call):
     other = shop.task("shop.other")
     with shop.failing("unique-call-not-merged:shop.work"):
         call(task, other)
-    assert bool(shop.kit.effects()) != shop.is_strict
+    assert not shop.kit.effects()
 
 
 def test_unique_call_not_merged_passes_for_a_retry_a_subscriber_and_calls_that_cannot_overlap(shop):
@@ -158,6 +169,7 @@ def test_unique_call_not_merged_passes_for_a_retry_a_subscriber_and_calls_that_c
     assert len(shop.runs) == 4
 
 
+@with_and_without_strict
 def test_result_omits_children_fires(shop, monkeypatch):
     monkeypatch.setattr(results, "_MAX_CHILDREN_BYTES", 10)
     child = shop.task()
@@ -193,10 +205,6 @@ def test_reused_id_fires_for_a_task_that_follows_another(shop, canvas):
     first.apply_async((1,), task_id="used")
     shop.kit.run_to_the_end()
     canvas(first.si(2), last.si(3).set(task_id="used")).apply_async()
-    if shop.is_strict:
-        shop.kit.run_to_the_end()
-        shop.kit.assert_dead("outbox.fail_canvas", says="[reused-id:shop.last]")
-    else:
-        with shop.failing("reused-id:shop.last"):
-            shop.kit.run_to_the_end()
+    shop.kit.run_to_the_end()
+    shop.kit.assert_dead("outbox.fail_canvas", says="[reused-id:shop.last]")
     assert shop.runs == [1, 2]

@@ -1,5 +1,6 @@
 """The keys of calls whose senders have not imported the task."""
 
+import re
 import time
 from datetime import timedelta
 
@@ -32,7 +33,7 @@ def start(app_settings):
 
 @pytest.fixture
 def shop(start):
-    return start(strict=True)
+    return start()
 
 
 @pytest.mark.quick
@@ -111,7 +112,7 @@ def test_the_calls_of_a_batch_task_are_merged(shop):
 
 def test_a_debounced_task_runs_once_with_the_last_arguments_in_the_test_kit(app_settings):
     app = Celery("shop", broker="memory://", set_as_current=False)
-    outbox = install(app, app_settings, durable=["shop.*"], strict=True)
+    outbox = install(app, app_settings, durable=["shop.*"])
     runs = []
     with OutboxTest(app=app, bots={}) as kit:
         for number in range(3):
@@ -182,25 +183,26 @@ WITHOUT_KEY = {
 
 
 @pytest.mark.parametrize("case", WITHOUT_KEY)
-def test_call_without_key_fires(start, case):
-    shop = start()
+def test_a_call_without_its_key_runs_if_that_is_allowed(start, case):
+    shop = start(allow=["call-without-key:shop.book"])
     shop.task(ordering_key=lambda number: 1 // number, unique_key="key", unique_until="finished")
-    send, detail = WITHOUT_KEY[case]
+    send, _detail = WITHOUT_KEY[case]
     send(shop)
-    with pytest.warns(OutboxWarning, match=rf"{detail}.*\[call-without-key:shop.book\]"):
-        shop.work()
+    shop.work()
     assert len(shop.runs) == 1
 
 
 @pytest.mark.parametrize("case", WITHOUT_KEY)
-def test_call_without_key_fires_with_strict_and_fails_only_that_call(shop, case):
+def test_call_without_key_fires_and_fails_only_that_call(shop, case):
     shop.task(ordering_key=lambda number: 1 // number, unique_key="key", unique_until="finished")
-    refused = WITHOUT_KEY[case][0](shop)
+    send, detail = WITHOUT_KEY[case]
+    refused = send(shop)
     shop.call(2)
     shop.work()
     assert shop.runs == [(2, 0)]
     assert (shop.row(refused)["state"], shop.row(refused)["error_class"]) == ("failed", "StrictModeError")
     assert refused.state == "FAILURE"
+    assert re.search(rf"task shop.book: .*{detail}.*\[call-without-key:shop.book\]", str(refused.result))
 
 
 @pytest.mark.parametrize("keys", [{"ordering_key": by_account}, {"unique_key": by_account}])

@@ -5,6 +5,7 @@ from celery import Task
 from kombu.common import Broadcast
 
 from outbox_core import Batch, ConfigurationError, Limit, Match
+from tests.checks.conftest import with_and_without_strict
 from tests.tasks.deployment import published
 
 pytestmark = pytest.mark.promise("T29")
@@ -37,10 +38,12 @@ CUSTOMER = Limit("checked-customer", concurrency=1, per_tenant=True)
         ({"max_attempts": 1}, "did you mean max_retries?"),
         ({"retries": 5}, "did you mean max_retries?"),
         ({"unique_keys": ["a"]}, "did you mean unique_key?"),
+        ({"retry_step": False}, "did you mean retry_steps?"),
         ({"countdown": 60}, "pass it to apply_async"),
         ({"tenant": "acme"}, "pass it to apply_async"),
     ],
 )
+@with_and_without_strict
 def test_unknown_option_fires(shop, options, says):
     with shop.failing("unknown-option:shop.work", says):
         shop.task(**options)
@@ -87,10 +90,12 @@ def test_limits_in_a_dict_are_refused(shop):
         {"ordering_key": str},
         {"unique_key": str},
         {"debounce": 5},
+        {"retry_steps": True},
         {"limit": PROVIDER},
         {"batch": Batch()},
     ],
 )
+@with_and_without_strict
 def test_option_needs_durable_fires(shop, options):
     with shop.failing("option-needs-durable:moved.work", f"it has {next(iter(options))}"):
         shop.task("moved.work", **options)
@@ -152,7 +157,7 @@ def test_subscription_matches_nothing_fires_for_subscribe(shop):
     task = shop.task()
     with shop.failing("subscription-matches-nothing:shop.work", "is not a pattern"):
         shop.outbox.subscribe("acme", "notify", task, types=["order.*"])
-    assert len(shop.outbox.subscriptions("acme")) == (not shop.is_strict)
+    assert not shop.outbox.subscriptions("acme")
     assert not shop.outbox.runtime.checks.standing
 
 
@@ -163,6 +168,7 @@ def test_subscription_matches_nothing_passes_for_the_applications_own_source(sho
     assert len(shop.runs) == 1
 
 
+@with_and_without_strict
 def test_task_stays_ordinary_fires_for_a_strategy_and_for_a_broadcast(shop):
     with shop.failing("task-stays-ordinary:shop.batched", "its own Strategy"):
         shop.task("shop.batched", Strategy="shop.batches:strategy").delay()

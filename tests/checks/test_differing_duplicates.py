@@ -18,7 +18,7 @@ LARGE = "x" * 300_000
 @pytest.fixture
 def shop(app_settings):
     with services(app_settings) as start:
-        yield start(strict=True)
+        yield start()
 
 
 @pytest.fixture(params=["direct", "batch", "transaction", "staged"])

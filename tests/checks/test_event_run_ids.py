@@ -11,16 +11,14 @@ PLACED = Match(types=["order.placed"])
 
 def test_event_with_run_id_fires(app, kit):
     app.task(name="receipt", on=PLACED)(lambda _event: None)
-    with pytest.warns(OutboxWarning, match=r"receipt subscribes.*\[event-with-run-id:order.placed\]"):
-        app.outbox.publish("order.placed", run_id="request-1")
-    install(app, strict=True)
-    with pytest.raises(StrictModeError):
-        app.outbox.publish("order.placed", run_id="request-2", tenant="acme")
+    with pytest.raises(StrictModeError, match=r"receipt subscribes.*\[event-with-run-id:order.placed\]"):
+        app.outbox.publish("order.placed", run_id="request-1", tenant="acme")
+    install(app, allow=["event-with-run-id:order.placed"])
+    app.outbox.publish("order.placed", run_id="request-2")
     assert list(kit.outbox.tenants()) == ["default"]
 
 
 def test_event_with_run_id_fires_for_a_stored_subscription(app, kit):
-    install(app, strict=True)
     receipt = app.task(name="receipt")(lambda _event: None)
     app.outbox.subscribe("default", "receipts", receipt, types=["order.placed"], args_var="_event")
     app.outbox.publish("order.placed", run_id="request-1")
@@ -34,7 +32,6 @@ def test_event_with_run_id_passes_as_a_loop_guard(app, kit):
     def republish(task, _event):
         runs.append(app.outbox.publish("order.placed", run_id=task.request.id))
 
-    install(app, strict=True)
     app.task(name="republish", bind=True, on=PLACED)(republish)
     failed = []
     app.outbox.runtime.checks.on_failure = failed.append

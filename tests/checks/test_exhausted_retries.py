@@ -18,7 +18,7 @@ HIDDEN = {
 @pytest.fixture
 def shop(app_settings):
     with services(app_settings) as start:
-        yield start(strict=True)
+        yield start()
 
 
 def define_login(shop, **retry_options):

@@ -1,19 +1,13 @@
-"""Options of other products, and `batch` with `debounce`. They fail only with `strict="0.7"`."""
+"""Options of other products, and `batch` with `debounce`."""
 
 import pytest
 from celery import Task
 
-from outbox_core import Batch, Match, OutboxWarning
+from outbox_core import Batch, Match
 from outbox_core.tasks.sending.foreign import _OF_CALLS, _OF_TASKS
+from tests.checks.conftest import with_and_without_strict
 
 pytestmark = pytest.mark.promise("T29")
-
-
-@pytest.fixture(params=[False, True, "0.7"])
-def shop(request, make_shop):
-    shop = make_shop(strict=request.param)
-    shop.is_strict = request.param == "0.7"
-    return shop
 
 
 @pytest.mark.long_variants
@@ -27,31 +21,28 @@ def shop(request, make_shop):
         ({"cron": "0 0 * * *"}, "beat_schedule"),
         ({"idempotency": "event.data.id"}, "task_id"),
         ({"retry": 3}, "max_retries"),
-        ({"retry_step": False}, "did you mean retry_steps?"),
     ],
 )
+@with_and_without_strict
 def test_ignored_option_fires(shop, options, says):
     with shop.failing("ignored-option:shop.work", says):
         shop.task(**options)
 
 
 @pytest.mark.parametrize("name", ["time_limit", "soft_time_limit"])
-def test_a_time_limit_for_one_call_of_a_batch_only_warns(shop, name):
+@with_and_without_strict
+def test_unknown_call_option_fires_for_a_time_limit_of_one_call_of_a_batch(shop, name):
     task = shop.task(batch=Batch(size=2), **{name: 60})
     task.delay(1)
-    with pytest.warns(OutboxWarning, match="a whole batch.*unknown-call-option:shop.work"):
+    with shop.failing("unknown-call-option:shop.work", "a whole batch"):
         task.apply_async((1,), **{name: 5})
-
-
-def test_ignored_option_fires_for_retry_steps_without_a_durable_task(shop):
-    with shop.failing("ignored-option:plain", "retry_steps needs a durable task"):
-        shop.task("plain", retry_steps=True)
 
 
 @pytest.mark.parametrize(
     ("options", "says"),
-    [({"idempotency_key": "a"}, "task_id"), ({"run_at": "noon"}, "eta"), ({"retry_steps": True}, "decorator")],
+    [({"idempotency_key": "a"}, "task_id"), ({"run_at": "noon"}, "eta")],
 )
+@with_and_without_strict
 def test_ignored_option_fires_for_a_call(shop, options, says):
     task = shop.task()
     with shop.failing("ignored-option:shop.work", says):
@@ -59,8 +50,7 @@ def test_ignored_option_fires_for_a_call(shop, options, says):
     assert len(shop.kit.effects()) == (not shop.is_strict)
 
 
-def test_every_listed_option_gets_its_own_advice_instead_of_a_guess_at_its_spelling(make_shop, recwarn):
-    shop = make_shop(strict=False)
+def test_every_listed_option_gets_its_own_advice_instead_of_a_guess_at_its_spelling(shop, recwarn):
     for name in _OF_TASKS:
         shop.task(f"shop.{name}", **{name: 1})
     called = shop.task("shop.called")
@@ -106,7 +96,6 @@ def test_batch_with_debounce_fires_for_a_task_and_for_a_call(shop):
         task.apply_async((1,), debounce=30, unique_key="a")
 
 
-@pytest.mark.long_variants
 def test_batch_with_debounce_passes_for_a_batch_that_waits(shop):
     task = shop.task(batch=Batch(wait=30))
     for number in range(16):

@@ -14,7 +14,7 @@ TASKS = """
 import time
 from outbox_core import install
 
-install(app, durable=["tasks.book", "tasks.index"], strict=True)
+install(app, durable=["tasks.book", "tasks.index"])
 
 @app.task(bind=True, ordering_key=lambda account, number: account)
 def book(self, account, number):
@@ -154,7 +154,7 @@ def test_override_skipped_fires_with_strict_when_a_worker_starts(shop):
         module.write(
             "from celery import signals\n"
             "signals.before_task_publish.connect(lambda **_: None, weak=False)\n"
-            "install(app, periodic=True)\n"
+            "install(app, periodic=True, strict=True)\n"
             "app.conf.beat_schedule = {'book': {'task': book.name, 'schedule': 60, 'args': ('a', 1)}}\n"
         )
     shop.celery("worker", ready="[override-skipped:tasks.book]")

@@ -16,7 +16,7 @@ SECRET = "correct-horse"  # noqa: S105 - a test value
 @pytest.fixture
 def shop(app_settings):
     with services(app_settings) as start:
-        shop = start(strict=True)
+        shop = start()
 
         @shop.app.task(name="shop.login", shared=False)
         def login(user, password):

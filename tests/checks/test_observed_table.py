@@ -79,7 +79,7 @@ def test_unobserved_deletes_fires(pg, statement, says):
 )
 def test_unobserved_deletes_passes(pg, statement):
     pg.sql(statement)
-    with installed(pg.outbox.settings, strict=True) as app:
+    with installed(pg.outbox.settings) as app:
         assert doctors_checks(app.outbox) is None
 
 

@@ -56,7 +56,7 @@ def test_stale_override_fires_for_a_task_that_had_no_limit_but_not_for_one_that_
 def test_stale_override_passes_if_it_hides_no_new_value(app_settings, rate_limit, concurrency):
     override(app_settings)
     assert not override(app_settings)
-    with installed(app_settings, strict=True) as app:
+    with installed(app_settings) as app:
         define(app, rate_limit=rate_limit, concurrency=concurrency)
         assert doctors_checks(app.outbox) is None
 

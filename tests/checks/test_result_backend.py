@@ -8,10 +8,11 @@ from tests.worker.test_silent_broker import append
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("T29")]
 
+STRICT = "app.outbox_installation.tasks.checks.configure(strict=True, allow=[])\n"
+
 
 def log_of_a_run(folder, mongo_server, backend, **options):
     with deployment(folder, mongo_server, backend=backend) as shop:
-        append(shop, "app.outbox_installation.tasks.checks.configure(strict=True, allow=[])\n")
         worker = shop.worker()
         result = shop.add.apply_async((1, 2), **options)
         wait_until(lambda: shop.row(result)["state"] == "done", 20, "the task succeeds")
@@ -27,15 +28,15 @@ def test_result_needs_broker_passes(tmp_path, mongo_server, backend, ignore_resu
     assert "result-needs-broker" not in log_of_a_run(tmp_path, mongo_server, backend, ignore_result=ignore_result)
 
 
-def test_result_needs_broker_fires_when_a_worker_starts_under_0_7(tmp_path, mongo_server):
+def test_result_needs_broker_fires_when_a_worker_starts_with_strict(tmp_path, mongo_server):
     with deployment(tmp_path, mongo_server, backend="rpc://") as shop:
-        append(shop, "app.outbox_installation.tasks.checks.configure(strict='0.7', allow=[])\n")
+        append(shop, STRICT)
         worker = shop.celery("worker", ready="[result-needs-broker:")
         wait_until(worker.poll, 20, "the worker exits with an error")
 
 
-def test_result_needs_broker_passes_under_0_7_for_tasks_that_ignore_their_results(tmp_path, mongo_server):
+def test_result_needs_broker_passes_with_strict_for_tasks_that_ignore_their_results(tmp_path, mongo_server):
     with deployment(tmp_path, mongo_server, backend="rpc://") as shop:
-        append(shop, "app.outbox_installation.tasks.checks.configure(strict='0.7', allow=[])\n")
+        append(shop, STRICT)
         append(shop, "for task in app.tasks.values():\n    task.ignore_result = True\n")
         assert "result-needs-broker" not in shop.worker().log.read_text()

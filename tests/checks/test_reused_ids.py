@@ -7,7 +7,7 @@ import pytest
 from celery import group
 from pymongo import AsyncMongoClient, MongoClient
 
-from outbox_core import OutboxWarning, StrictModeError, install
+from outbox_core import StrictModeError, install
 from outbox_core.engine.keys.staged import RELAY, StagedKey
 from outbox_core.events.model import Event
 from outbox_core.tasks.sending.staged_calls import relay_staged
@@ -39,8 +39,8 @@ def start(flows, **options):
 
 
 @pytest.fixture
-def strict(app):
-    return start(Flows(app), strict=True)
+def started(app):
+    return start(Flows(app))
 
 
 @pytest.fixture
@@ -71,29 +71,22 @@ def event_types(flows, tenant="default"):
 
 
 @each_kind
-def test_reused_id_fires_as_a_warning(flows, send):
-    send(start(flows), "value")
-    with pytest.warns(OutboxWarning, match=r"'total' has the \w+_id of 'value'.*\[reused-id:total\]"):
-        send(flows, "total")
-
-
-@each_kind
 @pytest.mark.quick
-def test_reused_id_fires_with_strict(flows, send):
-    send(start(flows, strict=True), "value")
-    with pytest.raises(StrictModeError, match="reused-id:total"):
+def test_reused_id_fires(flows, send):
+    send(start(flows), "value")
+    with pytest.raises(StrictModeError, match=r"'total' has the \w+_id of 'value'.*\[reused-id:total\]"):
         send(flows, "total")
 
 
 @each_kind
 def test_reused_id_passes_for_a_repetition_and_with_allow(flows, send):
-    start(flows, strict=True, allow=["reused-id:total"])
+    start(flows, allow=["reused-id:total"])
     for name in ("value", "value", "total"):
         send(flows, name)
 
 
 def test_reused_id_passes_in_another_tenant_and_after_a_replacement(flows):
-    start(flows, strict=True)
+    start(flows)
     send_task(flows, "total", tenant="acme")
     for _ in range(2):
         flows.become.apply_async((flows.value.s(1),), task_id="order-17")
@@ -106,7 +99,6 @@ def test_reused_id_fires_for_a_signal_that_a_replaced_task_has_taken(flows):
         task.step.wait_for("value")
         return task.replace(flows.value.s(1).set(countdown=600))
 
-    install(flows.app, strict=True)
     flows.flow(listen).apply_async(task_id="listener")
     send_signal(flows, "value")
     flows.work()
@@ -117,7 +109,7 @@ def test_reused_id_fires_for_a_signal_that_a_replaced_task_has_taken(flows):
 
 @each_kind
 def test_a_batch_stores_its_other_work_once(flows, send):
-    outbox = start(flows, strict=True).app.outbox
+    outbox = start(flows).app.outbox
 
     def send_batch():
         with outbox.batch():
@@ -137,90 +129,91 @@ def test_a_batch_stores_its_other_work_once(flows, send):
     )
 
 
-def test_a_batch_reports_a_tasks_id_after_an_events_id(flows):
+def test_a_batch_stores_its_tasks_although_it_refuses_an_events_id(flows):
     outbox = start(flows).app.outbox
-    with pytest.warns(OutboxWarning) as caught, outbox.batch():  # noqa: PT031 - the block's end warns
+    with pytest.raises(StrictModeError, match="reused-id:total"), outbox.batch():  # noqa: PT012 - the block's end raises
         for name in ("value", "total"):
             send_task(flows, name)
             send_event(flows, name)
-    assert sorted(str(one.message).split()[1] for one in caught) == ["event", "task"]
+    flows.work()
+    assert (flows.ran("value"), flows.ran("total"), event_types(flows)) == (["value"], [], ["value"])
 
 
-def test_a_batch_keeps_its_calls_when_a_check_refuses_the_whole_write(strict, monkeypatch):
-    outbox = strict.app.outbox
+def test_a_batch_keeps_its_calls_when_a_check_refuses_the_whole_write(started, monkeypatch):
+    outbox = started.app.outbox
     block = outbox.batch()
 
     def refuse(*_):
         raise StrictModeError("unverified-session")
 
     with block:
-        strict.value.delay("kept")
+        started.value.delay("kept")
         with monkeypatch.context() as patch:
             patch.setattr(outbox, "_store_tasks", refuse)
             with pytest.raises(StrictModeError):
                 block.flush()
-    strict.work()
-    assert strict.ran("value") == ["kept"]
+    started.work()
+    assert started.ran("value") == ["kept"]
 
 
-def test_reused_id_fires_in_a_group(strict):
+def test_reused_id_fires_in_a_group(started):
     with pytest.raises(StrictModeError):
-        group(strict.value.s(1).set(task_id="one"), strict.total.s(2).set(task_id="one")).delay()
+        group(started.value.s(1).set(task_id="one"), started.total.s(2).set(task_id="one")).delay()
 
 
 @pytest.mark.parametrize("send", [send_task, send_signal])
-def test_reused_id_fires_in_a_transaction(strict, begin, send):
+def test_reused_id_fires_in_a_transaction(started, begin, send):
     with begin() as session:
         for _ in range(2):
-            send(strict, "value", session=session)
+            send(started, "value", session=session)
         with pytest.raises(StrictModeError):
-            send(strict, "total", session=session)
+            send(started, "total", session=session)
 
 
-def test_reused_id_fires_in_an_asynchronous_transaction(strict, mongo_server):
+def test_reused_id_fires_in_an_asynchronous_transaction(started, mongo_server):
     async def call():
         async with (
             AsyncMongoClient(mongo_server.url) as client,
             client.start_session() as session,
             await session.start_transaction(),
         ):
-            await strict.total.aapply_async((1,), task_id="order-17", session=session)
+            await started.total.aapply_async((1,), task_id="order-17", session=session)
 
-    send_task(strict, "value")
+    send_task(started, "value")
     with pytest.raises(StrictModeError):
         asyncio.run(call())
 
 
 @each_kind
-def test_a_transactional_task_fails_and_commits_nothing(strict, send):
+def test_a_transactional_task_fails_and_commits_nothing(started, send):
     def body(_task):
-        strict.errback.delay("inside")
-        send(strict, "total")
+        started.errback.delay("inside")
+        send(started, "total")
 
-    send(strict, "value")
-    strict.flow(body, transactional=True).delay()
-    strict.work()
-    ((name, traceback),) = failures(strict)
-    assert (name, strict.ran("errback")) == ("body", [])
+    send(started, "value")
+    started.flow(body, transactional=True).delay()
+    started.work()
+    ((name, traceback),) = failures(started)
+    assert (name, started.ran("errback")) == ("body", [])
     assert "reused-id" in traceback
 
 
-def test_a_staged_event_is_kept_as_a_failed_task(strict, begin):
-    outbox = strict.app.outbox
+def test_a_staged_event_is_kept_as_a_failed_task(started, begin):
+    outbox = started.app.outbox
     with begin() as session:
         for name in ("value", "total"):
-            send_event(strict, name, session=session)
+            send_event(started, name, session=session)
         outbox.publish("later", session=session)
     relay_staged(outbox.store, outbox.runtime, [StagedKey("default")])
-    strict.work()
-    ((name, traceback),) = failures(strict)
-    assert (name, "reused-id:total" in traceback, event_types(strict)) == (RELAY, True, ["value", "later"])
+    started.work()
+    ((name, traceback),) = failures(started)
+    assert (name, "reused-id:total" in traceback, event_types(started)) == (RELAY, True, ["value", "later"])
 
 
-def test_a_signal_that_is_overtaken_before_its_commit_is_kept_as_a_failed_task(strict, begin):
+def test_a_signal_that_is_overtaken_before_its_commit_is_kept_as_a_failed_task(started, begin):
     with begin() as session:
-        send_signal(strict, "total", session=session)
-        send_signal(strict, "value")
-    strict.work()
-    ((name, traceback),) = failures(strict)
+        send_signal(started, "total", session=session)
+        send_signal(started, "value")
+    started.work()
+    ((name, traceback),) = failures(started)
     assert (name, "reused-id:total" in traceback) == ("outbox.signal", True)

@@ -9,15 +9,27 @@ import pytest
 from celery import Celery, chain
 
 from outbox_core import Batch, ConfigurationError, InvalidInputError, OutboxWarning, StrictModeError, install
-from outbox_core.common.check_catalogue import Check, Stage
+from outbox_core.common.check_catalogue import Check, Response
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.checks.installed import doctors_checks, installed
 from tests.manual.checks_page import PAGE, generated_page
 
 pytestmark = pytest.mark.promise("T29")
 
-ENFORCED_BY_STRICT = 28
-"""A later check that raises needs a new opt-in, because it would break apps that have `strict=True`."""
+ACCEPTED_BY_CELERY = {
+    "unknown-option",
+    "ignored-option",
+    "option-needs-durable",
+    "unknown-call-option",
+    "invalid-tags",
+    "call-deferred-to-commit",
+    "call-outside-transaction",
+    "ordinary-call-in-transaction",
+    "task-stays-ordinary",
+    "result-needs-broker",
+    "override-skipped",
+}
 
 
 def test_the_reference_page_is_generated_from_the_catalogue():
@@ -30,12 +42,52 @@ def test_each_check_has_a_test_that_it_fires_and_one_that_it_passes():
     assert wanted - set(re.findall(r"def test_(\w+?_(?:fires|passes))", tests)) == set()
 
 
-def test_strict_enforces_no_check_of_a_later_release():
-    assert sum(check.stage is not Stage.REPORT and not check.is_new for check in Check) == ENFORCED_BY_STRICT
+def test_strict_changes_only_the_checks_of_code_that_plain_celery_accepts():
+    assert {check.id for check in Check if check.response is Response.RAISES_IF_STRICT} == ACCEPTED_BY_CELERY
+
+
+@pytest.mark.parametrize("strict", [True, "0.7", "0.8", 1])
+def test_any_true_value_turns_their_warnings_into_errors(make_shop, strict):
+    shop = make_shop(strict=strict)
+    with pytest.raises(StrictModeError, match=r"ignored-option:shop.work"):
+        shop.task(timeout=30)
+    with pytest.raises(StrictModeError, match=r"unknown-call-option:shop.work"):
+        shop.task().apply_async(coutdown=1)
+    assert not shop.kit.effects()
+
+
+@pytest.mark.parametrize("strict", [False, None, "", 0])
+def test_a_false_value_is_the_default(make_shop, strict):
+    shop = make_shop(strict=strict)
+    with pytest.warns(OutboxWarning, match="unknown-call-option:shop.work"):
+        shop.task().apply_async((1,), coutdown=1)
+    shop.kit.run_to_the_end()
+    assert shop.runs == [1]
+
+
+@pytest.mark.parametrize(("strict", "status"), [(False, "warning"), (True, "error")])
+def test_doctor_treats_the_warnings_of_checks_as_errors_with_strict(app_settings, strict, status):
+    def work(): ...
+
+    with installed(app_settings) as app:
+        with pytest.warns(OutboxWarning, match="unknown-option:work"):
+            app.task(name="work", shared=False, lazy=False, concurency=1)(work)
+        install(app, strict=strict)
+        assert doctors_checks(app.outbox).status == status
+        install(app, allow=["unknown-option:work"])
+        assert doctors_checks(app.outbox) is None
+
+
+@pytest.mark.parametrize("check_id", ["call-while-suspending", "missed-scheduled-event", "model-with-aliases"])
+def test_allow_accepts_the_id_of_a_deleted_check(make_shop, check_id):
+    shop = make_shop(allow=[check_id, f"{check_id}:shop.work"])
+    shop.task().delay(1)
+    shop.kit.run_to_the_end()
+    assert shop.runs == [1]
 
 
 def test_a_warning_points_to_the_application_once_for_each_line(make_shop):
-    shop = make_shop(strict=False)
+    shop = make_shop()
 
     def work(): ...
 
@@ -66,7 +118,6 @@ def test_allow_exempts_a_check_for_one_task_or_for_all(make_shop):
         ({"allow": ["reused-id:"]}, "one exact name"),
         ({"allow": ["reused-id:shop.*"]}, "one exact name"),
         ({"allow": [None]}, "allow takes ids"),
-        ({"strict": "false"}, "True or False"),
     ],
 )
 def test_wrong_arguments_are_refused(options, says):
@@ -115,19 +166,18 @@ def test_a_strict_error_fails_only_its_own_call_of_a_batch(make_shop):
     assert [result.state for result in results] == ["SUCCESS", "SUCCESS", "FAILURE", "SUCCESS"]
 
 
-def test_a_chain_that_was_stored_before_strict_still_ends(make_shop):
-    shop = make_shop(strict=False)
+def test_a_chain_that_was_stored_before_a_check_refused_it_still_ends(shop, monkeypatch):
     mapped = shop.task(concurrency=1)
-    with pytest.warns(OutboxWarning):
+    with monkeypatch.context() as patch:
+        patch.setattr(shop.outbox.runtime.checks, "allows", lambda *_: True)
         result = chain(shop.task("shop.first").si(0), mapped.map([1, 2])).delay()
-    install(shop.app, strict=True)
     with pytest.warns(OutboxWarning, match="map-ignores-options"):
         shop.kit.run_to_the_end()
     assert (shop.runs, result.state) == ([0, 1, 2], "SUCCESS")
 
 
 def test_a_later_install_can_make_a_task_durable(make_shop):
-    shop = make_shop(strict=False)
+    shop = make_shop()
     with pytest.warns(OutboxWarning):
         shop.task("billing.work", concurrency=1)
     install(shop.app, durable="billing.*")

@@ -24,25 +24,20 @@ def add_worker(shop, name, *, is_old, stopped=False):
         store.database["workers"].update_one({"name": name}, {"$unset": {"relays_staged": ""}})
 
 
-def set_strict(shop, strict):
-    append(shop, f"app.outbox_installation.tasks.checks.configure(strict={strict!r}, allow=[])\n")
-
-
-def test_unsupported_worker_fires_and_stops_the_start_under_0_7(shop):
-    set_strict(shop, "0.7")
+def test_unsupported_worker_fires_and_stops_the_start(shop):
     add_worker(shop, "old@host", is_old=True)
     worker = shop.celery("worker", ready="[unsupported-worker]")
     wait_until(worker.poll, 20, "the worker exits with an error")
+    assert "0.4.0 or earlier are running: old@host" in worker.log.read_text()
 
 
-def test_unsupported_worker_fires_as_a_warning_with_strict(shop):
-    set_strict(shop, strict=True)
+def test_a_worker_starts_beside_an_unsupported_one_if_that_is_allowed(shop):
+    append(shop, "from outbox_core import install\ninstall(app, allow=['unsupported-worker'])\n")
     add_worker(shop, "old@host", is_old=True)
-    assert "0.4.0 or earlier are running: old@host" in shop.worker().log.read_text()
+    assert "unsupported-worker" not in shop.worker().log.read_text()
 
 
 def test_unsupported_worker_passes_for_a_later_or_a_stopped_worker(shop):
-    set_strict(shop, "0.7")
     add_worker(shop, "new@host", is_old=False)
     add_worker(shop, "old@host", is_old=True, stopped=True)
     assert "unsupported-worker" not in shop.worker().log.read_text()

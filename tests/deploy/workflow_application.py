@@ -6,6 +6,7 @@ from pathlib import Path
 from celery import Celery
 
 from outbox_core import DurableTask, install
+from outbox_core.tasks.steps.api import Steps
 from tests.tasks.steps.interpreter import FileLedger, register_with_files
 
 LONG_STEPS = 60
@@ -13,7 +14,8 @@ LONG_STEPS = 60
 
 def create(broker_url, folder, settings=None):
     app = Celery("site", broker=broker_url, task_cls=DurableTask, set_as_current=False)
-    install(app, settings, strict="0.7", allow=["handled-step-retried", "worker-needs-upgrade"])
+    is_0_7 = not hasattr(Steps, "using")  # That release needs `strict` for today's defaults.
+    install(app, settings, strict="0.7" if is_0_7 else False, allow=["handled-step-retried", "worker-needs-upgrade"])
     register_with_files(app, folder)
 
     @app.task(name="give_back", shared=False)

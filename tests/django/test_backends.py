@@ -21,11 +21,12 @@ for _ in range(2):
 
 ON_MONGO = """
 import sys
+import warnings
 from contextlib import suppress
 import django
 from celery import Celery
 from django.conf import settings
-from outbox_core import install
+from outbox_core import OutboxWarning, install
 from outbox_core.testing import OutboxTest
 
 settings.configure(DATABASES={"default": {"ENGINE": "django_mongodb_backend", "HOST": sys.argv[1], "NAME": "site"}})
@@ -46,7 +47,7 @@ for name in ("committed", "undone"):
         assert name == "committed"
 outbox.drain_tenant("default")
 
-install(app, strict=True)
+warnings.simplefilter("error", OutboxWarning)
 with OutboxTest(app=app), atomic():
     ship.delay()
 """

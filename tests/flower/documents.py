@@ -10,8 +10,8 @@ OPERATOR = {"by": "ann", "why": "the service is back"}
 class Documents:
     """The task `process` runs the function that `release` was given last. `translate` fails for `broken` pages."""
 
-    def __init__(self, app, kit, *, strict=True):
-        self.outbox = install(app, strict=strict)
+    def __init__(self, app, kit, *, allow=()):
+        self.outbox = install(app, allow=allow)
         self.kit = kit
         self.broken = set()
         self.code = None

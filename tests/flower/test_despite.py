@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from outbox_core import DurableTask, install
+from outbox_core import DurableTask
 from tests.flower.test_browser import CHROMIUM
 from tests.flower.test_routes import BASIC, app, flower, form_of, kit, loaded, submit  # noqa: F401 - fixtures
 
@@ -18,7 +18,6 @@ STEP = " tell <b>'them'</b> `now` "
 
 @pytest.fixture
 def failed(app, kit):  # noqa: F811
-    install(app, strict=True)
 
     @app.task(name="export", base=DurableTask, bind=True, shared=False)
     def export(self):

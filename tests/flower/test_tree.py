@@ -243,7 +243,7 @@ def test_only_a_held_task_offers_to_accept_its_changes(client, flower, documents
 
 
 def test_a_skipped_wait_and_the_steps_that_were_not_reached_are_marked(app, kit, flower):  # noqa: F811
-    Documents(app, kit, strict=False).skip_review()
+    Documents(app, kit, allow=["workflow-changed"]).skip_review()
     client = flower()
     assert "A run skipped the wait review," in text_of(loaded(client, PAGE))
     assert [row.partition(" the last run")[0] for row in tree(client)[1:3]] == [

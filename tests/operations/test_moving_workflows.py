@@ -240,7 +240,7 @@ def test_the_commands_say_why_a_task_is_held_and_how_to_continue_it(service, cli
 
 
 def test_show_has_the_skipped_wait_the_unreached_steps_and_the_patches(flows, cli):
-    service = Service(flows, strict=False)
+    service = Service(flows, allow=["workflow-changed"])
     service.start(partial(reviewed, service))
     service.release(lambda step: (step.patched("limit"), service.do(step, "pay")))
     service.change("run")

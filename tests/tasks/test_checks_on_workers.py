@@ -23,7 +23,7 @@ def work():
 """
 
 
-def write_app(site, options, *, strict, patterns=()):
+def write_app(site, options, *, strict=False, patterns=()):
     text = APP.format(broker=site.redis.url, strict=strict, options=options, patterns=list(patterns))
     (site.folder / "tasks.py").write_text(text)
 
@@ -44,7 +44,7 @@ def doctors_findings(site):
 @pytest.mark.quick
 def test_a_worker_reports_failed_checks_to_operators(deploy):
     site = deploy()
-    write_app(site, "concurency=1", strict=False)
+    write_app(site, "concurency=1")
     worker = site.worker()
     site.app.send_task("shop.work", task_id="the-example", durable=True)
     outbox = site.app.outbox
@@ -57,6 +57,16 @@ def test_a_worker_reports_failed_checks_to_operators(deploy):
     findings = doctors_findings(site)
     assert "did you mean concurrency?" in findings["checks"]["text"]
     assert "unknown-call-option:shop.work" in findings["alarms"]["text"]
+    assert (findings["checks"]["status"], findings["alarms"]["status"]) == ("warning", "warning")
+
+
+def test_doctor_treats_the_checks_that_workers_report_as_errors_with_strict(deploy):
+    site = deploy()
+    write_app(site, "concurency=1")
+    site.worker()
+    wait_until(lambda: site.app.outbox.overview().conditions, 40)
+    write_app(site, "", strict=True)
+    assert doctors_findings(site)["alarms"]["status"] == "error"
 
 
 @pytest.mark.parametrize("words", [("worker",), ("outbox", "doctor")])
@@ -70,13 +80,10 @@ def test_a_wrong_definition_stops_a_strict_program_with_one_error(deploy, words)
 
 def test_unrenewed_runs_continue_fires_in_a_pool_that_cannot_end_a_run(deploy):
     site = deploy()
-    write_app(site, "concurrency=1", strict=True)
+    write_app(site, "concurrency=1")
     done = celery(site, "worker", "-Pthreads", OUTBOX_END_UNRENEWED_RUNS="on")
     assert done.returncode
     assert "[unrenewed-runs-continue:shop.work]" in done.stderr
-    write_app(site, "concurrency=1", strict=False)
-    site.worker("-Psolo", OUTBOX_END_UNRENEWED_RUNS="on")
-    wait_until(lambda: site.app.outbox.overview().conditions, 40)
 
 
 @pytest.mark.parametrize(
@@ -84,24 +91,24 @@ def test_unrenewed_runs_continue_fires_in_a_pool_that_cannot_end_a_run(deploy):
 )
 def test_unrenewed_runs_continue_passes_if_the_pool_can_end_a_run_or_need_not(deploy, pool, options):
     site = deploy()
-    write_app(site, options, strict=True)
+    write_app(site, options)
     assert "OutboxWarning" not in site.worker("-P", pool, OUTBOX_END_UNRENEWED_RUNS="on").log.read_text()
 
 
 def test_pattern_matches_no_task_fires_in_doctor(deploy):
     site = deploy()
     site.app.outbox.ensure_schema()
-    write_app(site, "", strict=False, patterns=["moved.*"])
+    write_app(site, "", patterns=["moved.*"])
     assert "durable= has 'moved.*'" in doctors_findings(site)["checks"]["text"]
 
 
 def test_pattern_matches_no_task_passes_for_the_tasks_of_another_service(deploy):
     site = deploy()
-    write_app(site, "", strict=True)
+    write_app(site, "")
     (site.folder / "tasks.py").write_text((site.folder / "tasks.py").read_text().replace("shop.", "billing."))
     with (site.folder / "tasks.py").open("a") as module:
         module.write("app.conf.task_default_queue = 'billing'\n")
     site.worker()
     wait_until(site.app.outbox.workers)
-    write_app(site, "", strict=True, patterns=["billing.*"])
+    write_app(site, "", patterns=["billing.*"])
     assert "checks" not in doctors_findings(site)

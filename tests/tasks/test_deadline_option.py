@@ -7,7 +7,7 @@ import pytest
 from celery import Task, chain, chord, chunks, group, xmap, xstarmap
 from celery.exceptions import TaskRevokedError
 
-from outbox_core import Batch, InvalidInputError, OutboxWarning, install
+from outbox_core import Batch, InvalidInputError, OutboxWarning
 from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_PASSED, Deadline
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.store.sweep_codec import UNDO_MISSED, deadline_passed
@@ -273,7 +273,6 @@ def test_a_header_a_stamp_and_the_option_of_an_ordinary_call_are_left_alone(app,
 
 
 def test_a_misspelt_deadline_is_reported(app, timed, echo):  # noqa: ARG001 - as above
-    install(app, strict=True)
     with pytest.warns(OutboxWarning, match="did you mean deadline"):
         echo.apply_async(dealine="1h")
 

@@ -3,7 +3,7 @@
 import pytest
 from celery import Task
 
-from outbox_core import Batch, DurableTask, Match, OutboxWarning, install
+from outbox_core import Batch, DurableTask, Match, OutboxWarning, StrictModeError, install
 from tests.checks.named import services
 from tests.tasks.test_tags import EIGHT, GIVEN, INHERITED, INVALID, USER, define, documents, entries
 
@@ -16,7 +16,6 @@ def tags_by_task(app):
 
 @pytest.mark.quick
 def test_every_kind_of_call_has_the_tags_of_its_task(app, kit):
-    install(app, strict="0.7")
 
     class Tagged(DurableTask):
         tags = USER
@@ -51,7 +50,6 @@ def test_a_calls_own_value_wins_and_then_that_of_its_task(app, kit):
 
 @pytest.mark.usefixtures("kit")
 def test_any_other_attribute_is_the_tasks_own(app, recwarn):
-    install(app, strict="0.7")
     values = [["a"], "a", None, property(lambda _: 1 / 0), *INVALID]
     for number, value in enumerate(values):
         task = define(app, f"work{number}", tags=value)
@@ -71,8 +69,7 @@ def test_what_a_run_keeps_in_the_attribute_does_not_tag_later_calls(app):
     assert entries(app) == {"work": set()}
 
 
-def test_declared_tags_yield_to_those_of_calls_and_never_refuse_a_call(app, kit):
-    install(app, strict="0.7")
+def test_declared_tags_yield_to_those_of_calls(app, kit):
     last = define(app, "last")
     middle = define(app, "middle", lambda: last.apply_async(tags={"plan": "pro"}).id)
     first = define(app, "first", lambda: middle.delay().id, tags=EIGHT)
@@ -82,6 +79,9 @@ def test_declared_tags_yield_to_those_of_calls_and_never_refuse_a_call(app, kit)
         kit.drain_and_run_all()
     assert [len(one.tags) for one in app.outbox.find_tasks(tags=USER)] == [8] * 3
     assert tags_by_task(app)["last"]["plan"] == "pro"
+    install(app, strict=True)
+    with pytest.raises(StrictModeError, match="invalid-tags:first"):
+        first.apply_async(tags=USER)
 
 
 @pytest.mark.parametrize("options", [{}, {"unique_key": "all"}, {"ordering_key": lambda account: account}])

@@ -140,7 +140,7 @@ def test_the_guide_releases_a_changed_workflow(deploy):
     shop.use_default_limits()
     outbox = shop.app.outbox
     first, patched = (code for code in examples_of("release-workflow.md") if "def process" in code)
-    head = "install(app, durable=['tasks.*'], strict='0.7')\n" + SERVICES
+    head = "install(app, durable=['tasks.*'])\n" + SERVICES
 
     def send(document, tenant):
         return shop.app.send_task("tasks.process", [document], task_id=document, tenant=tenant, durable=True)
@@ -211,6 +211,6 @@ def test_an_old_worker_leaves_patched_calls_to_the_new_one(deploy):
 def test_the_guide_calls_a_group(deploy):
     shop = deploy()
     (example,) = [code for code in examples_of("steps.md") if "def quote" in code]
-    release(shop, "install(app, durable=['tasks.*'], strict='0.7')\n" + example)
+    release(shop, "install(app, durable=['tasks.*'])\n" + example)
     shop.worker()
     assert shop.app.send_task("tasks.quote", [["book", "pen"]], durable=True).get(30) == 15

@@ -53,7 +53,6 @@ def both(*labels):
     return [f"{label!r} {what}" for label in labels for what in (FAILS, LOST)]
 
 
-@pytest.mark.long_variants
 def test_each_step_gets_both_faults_and_no_time_passes(app, done):
     @app.task(name="shop.order", **RETRIED)
     def order(self):
@@ -84,7 +83,6 @@ def test_a_step_fails_only_with_an_error_that_is_retried(app, done, options, is_
     assert play(order, done, ["charge"]) == (both("charge") if is_failed else [f"'charge' {LOST}"])
 
 
-@pytest.mark.long_variants
 def test_the_scenario_keeps_its_own_retries_and_their_delays(app, done):
     def charge():
         done.append("try")
@@ -103,7 +101,6 @@ def test_the_scenario_keeps_its_own_retries_and_their_delays(app, done):
     assert play(order, done, ["try"] * 3, run=run) == both("charge")
 
 
-@pytest.mark.long_variants
 def test_a_fault_leaves_the_rate_limit_as_it_was(app, done):
     @app.task(name="shop.order", rate_limit="1/m", **RETRIED)
     def order(self):
@@ -158,7 +155,6 @@ def test_parallel_async_steps_beside_a_wait_pass(app, done):
     assert sorted(play(order, done, "abcde", run=lambda test: test.run_for("1h"))) == sorted(both(*"abcde"))
 
 
-@pytest.mark.long_variants
 def test_steps_in_threads_pass(app, done):
     @app.task(name="shop.order", **RETRIED)
     def order(self):

@@ -12,7 +12,6 @@ import pytest
 from celery import Task, chain, chord, group
 
 from outbox_core import Batch, InvalidInputError, Match, OutboxWarning, install
-from outbox_core.common.checks import checks_of
 from outbox_core.common.tags import TAGS, TRACED_TAGS
 from outbox_core.engine.model.effect import STORE_CALLS, NewTask
 from outbox_core.engine.store.workers import MongoWorkers
@@ -89,11 +88,11 @@ INVALID = [
 @pytest.mark.long_variants
 @pytest.mark.parametrize("tags", INVALID, ids=range(len(INVALID)))
 @pytest.mark.usefixtures("kit")
-def test_invalid_tags_fires_and_they_are_not_indexed_or_are_refused_under_0_7(app, tags):
+def test_invalid_tags_fires_and_they_are_not_indexed_or_are_refused_with_strict(app, tags):
     task = define(app, "work")
     with pytest.warns(OutboxWarning, match="invalid-tags:work"):
         task.apply_async(tags=tags)
-    install(app, strict="0.7")
+    install(app, strict=True)
     with pytest.raises(InvalidInputError, match="invalid-tags:work"):
         task.apply_async(tags=tags)
     with pytest.raises(InvalidInputError, match="invalid-tags:work"):
@@ -102,7 +101,6 @@ def test_invalid_tags_fires_and_they_are_not_indexed_or_are_refused_under_0_7(ap
 
 
 def test_invalid_tags_passes_a_list_or_a_stamp_as_the_applications_own(app, kit):
-    install(app, strict="0.7")
     seen = []
     task = define(app, "work", lambda self: seen.append(self.request.stamps or self.request.properties), bind=True)
     task.apply_async(tags=["a"])
@@ -230,8 +228,8 @@ def test_the_task_that_takes_over_an_id_keeps_the_tags_as_given(app, flows):
     assert entries(app) == {"first": INHERITED, "last": {*GIVEN, "kind=a", "^kind=a"}}
 
 
-def test_an_undo_inherits_the_tags_and_runs_despite_too_many(app, flows):
-    install(app, strict="0.7")
+def test_an_undo_inherits_the_tags_and_runs_despite_too_many_and_strict(app, flows):
+    install(app, strict=True)
     undone = []
     undo = define(app, "undo", lambda result: undone.append(result) or None)
 
@@ -248,7 +246,7 @@ def test_an_undo_inherits_the_tags_and_runs_despite_too_many(app, flows):
     assert (undone, "user=42" in entries(app)["undo"]) == ([17], True)
 
 
-def test_too_many_tags_keep_the_inherited_keys_or_fail_the_caller_under_0_7(app, timed):
+def test_too_many_tags_keep_the_inherited_keys_or_fail_the_caller_with_strict(app, timed):
     child = define(app, "child")
     parent = define(app, "parent", lambda: child.apply_async(tags={"ninth": 9, "key7": "own"}).id)
     parent.apply_async(tags=EIGHT)
@@ -256,14 +254,14 @@ def test_too_many_tags_keep_the_inherited_keys_or_fail_the_caller_under_0_7(app,
         timed.work()
     (stored,) = app.outbox.find_tasks(name="child")
     assert stored.tags == {**{key: str(value) for key, value in EIGHT.items()}, "key7": "own"}
-    install(app, strict="0.7")
+    install(app, strict=True)
     result = parent.apply_async(tags=EIGHT)
     timed.work()
     assert "StrictModeError: task child: a call has at most 8 tags" in app.outbox.task(result.id).task.error
 
 
-def test_too_many_tags_of_a_link_do_not_fail_the_task_before_it(app, timed):
-    install(app, strict="0.7")
+def test_too_many_tags_of_a_link_do_not_fail_the_task_before_it_even_with_strict(app, timed):
+    install(app, strict=True)
     define(app, "first").apply_async(tags=EIGHT, link=define(app, "link").s().set(tags=USER))
     with pytest.warns(OutboxWarning, match="invalid-tags:link"):
         timed.work()
@@ -376,13 +374,9 @@ def test_a_message_for_another_service_has_its_tags_in_a_header(app):
 
 
 @pytest.mark.usefixtures("kit")
-def test_a_message_with_a_given_id_has_the_header_only_with_the_defaults_of_0_7(app):
+def test_a_message_with_a_given_id_has_the_header(app):
     options = {"tags": USER, "task_id": "order-17"}
-    checks_of(app).is_0_7 = True
-    assert "outbox_tags" in with_sent_tags(app, "billing.export", options)["headers"]
-    checks_of(app).is_0_7 = False
-    with pytest.warns(OutboxWarning, match="message-bypasses-options:billing.export"):
-        assert with_sent_tags(app, "billing.export", options) == options
+    assert with_sent_tags(app, "billing.export", options)["headers"] == {"outbox_tags": {"user": "42"}}
 
 
 def test_worker_needs_upgrade_fires_for_a_tagged_call_beside_a_worker_of_0_6(app, kit):

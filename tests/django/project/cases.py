@@ -3,7 +3,6 @@
 from contextlib import contextmanager
 from datetime import timedelta
 from importlib import import_module
-from unittest import mock
 
 import jobs
 import pytest
@@ -26,9 +25,7 @@ DoesNotExist = import_module(f"{FRAMEWORK}.exceptions").TaskResultDoesNotExist
 
 @contextmanager
 def failing_check(check_id):
-    """Expect the warning of an app without `strict`."""
-    not_strict = mock.patch.object(app.outbox.tasks.checks, "is_strict", new=False)
-    with not_strict, pytest.warns(OutboxWarning, match=check_id):
+    with pytest.warns(OutboxWarning, match=check_id):
         yield
 
 

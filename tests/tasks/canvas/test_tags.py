@@ -6,7 +6,7 @@ import pytest
 from celery import Task, chain, chord, chunks, group, signature, xmap, xstarmap
 from celery.app.trace import trace_task
 
-from outbox_core import OutboxWarning, install
+from outbox_core import OutboxWarning
 from tests.tasks.test_tags import EIGHT, GIVEN, INHERITED, USER, define, documents, entries
 
 pytestmark = pytest.mark.promise("T36")
@@ -66,7 +66,6 @@ def tags_of(app, *names):
 
 @pytest.fixture
 def tasks(app, kit, monkeypatch):  # noqa: ARG001 - the calls need its store
-    install(app, strict="0.7")
     monkeypatch.setattr("celery._state._tls.current_app", app)  # As in a worker. The task celery.chunks uses it.
     return [define(app, name) for name in ("a", "b", "other")]
 

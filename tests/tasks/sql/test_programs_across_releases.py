@@ -30,10 +30,10 @@ from outbox_core import DurableTask, install
 from tests.tasks.steps.interpreter import register_with_files
 
 app = Celery("shop", broker={broker!r}, backend={broker!r}, task_cls=DurableTask)
-install(app, strict="0.7", allow=["handled-step-retried"])
+install(app, strict={strict!r}, allow=["handled-step-retried"])
 register_with_files(app, {folder!r})
 """
-"""The application. With `allow`, the driver may retry any failed task."""
+"""The application. With `allow`, the driver may retry any failed task. The old release needs `strict`."""
 
 
 class Fleet(Workers):
@@ -45,14 +45,14 @@ class Fleet(Workers):
         self.ledgers = []
         old_code = extract_release(shop.folder, RELEASE)
         shutil.rmtree(old_code / "tests")  # Both releases run today's interpreter.
-        self.old = self.prepare("old", code=old_code)
+        self.old = self.prepare("old", code=old_code, strict="0.7")
         self.new = self.prepare("new", code=ROOT)
 
-    def prepare(self, name, code):
+    def prepare(self, name, code, *, strict=False):
         """Return the arguments that make a command run a release of the application."""
         folder = self.shop.folder / name
         folder.mkdir()
-        module = MODULE.format(broker=self.shop.redis.url, folder=str(self.shop.folder))
+        module = MODULE.format(broker=self.shop.redis.url, folder=str(self.shop.folder), strict=strict)
         (folder / "tasks.py").write_text(module)
         return {"cwd": folder, "PYTHONPATH": f"{code}{os.pathsep}{ROOT}"}
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from outbox_core import OutboxWarning
 from tests.checks.test_reused_ids import each_kind, failures, start
 from tests.tasks.sql.relaying import committed, crash_after_storing
 
@@ -11,8 +10,8 @@ pytestmark = pytest.mark.promise("T15")
 
 @each_kind
 @pytest.mark.parametrize("is_one_batch", [True, False])
-def test_with_strict_the_row_is_kept_as_a_failed_task(flows, connection, send, is_one_batch):
-    start(flows, strict=True)
+def test_the_row_is_kept_as_a_failed_task(flows, connection, send, is_one_batch):
+    start(flows)
     with committed(flows, connection):
         send(flows, "value")
     if not is_one_batch:
@@ -28,10 +27,9 @@ def test_with_strict_the_row_is_kept_as_a_failed_task(flows, connection, send, i
 
 
 @each_kind
-def test_without_strict_the_relay_warns(flows, connection, send):
-    with committed(start(flows), connection):
+def test_the_relay_drops_the_row_if_that_is_allowed(flows, connection, send):
+    with committed(start(flows, allow=["reused-id:total"]), connection):
         send(flows, "value")
         send(flows, "total")
-    with pytest.warns(OutboxWarning, match="reused-id:total"):
-        flows.work()
+    flows.work()
     assert failures(flows) == []
