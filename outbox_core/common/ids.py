@@ -41,6 +41,9 @@ class _ObjectId(Protocol):
     def binary(self) -> bytes: ...
 
 
+RANDOM_UUID = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[47][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}", re.IGNORECASE)
+"""A UUID of version 4 or 7, which two tenants cannot choose independently."""
+
 Id: TypeAlias = str | int | UUID | _ObjectId
 """An id as applications pass it. It is stored as a string."""
 

@@ -24,7 +24,7 @@ from outbox_core.errors import (
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import store_events
 from outbox_core.tasks import framework
-from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_tasks, valid_task_ids
+from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_for_caller, valid_task_ids
 from outbox_core.tasks.sending.block import TaskBlock, current_batch
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
 from outbox_core.tasks.sending.older_workers import check_tagged_calls
@@ -190,6 +190,8 @@ class TaskMethods(OutboxBase):
     def revoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:
         """Cancel unfinished calls of one tenant, or of any, and return them.
 
+        Without `tenant`, a named tenant's task cancels its own tenant's call, or else that of the default tenant,
+        unless the id is a random UUID.
         A claimed call may still run once. If it has passed its last step, it may succeed, and is then not undone.
         With `terminate`, its worker ends the run within about two seconds.
         A failed call that still has undos is cancelled, which runs them, and is returned too.
@@ -204,7 +206,7 @@ class TaskMethods(OutboxBase):
         valid = valid_task_ids(_require_ids(task_ids))
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         with self._limited_waits():
-            revoked = revoke_tasks(self.store, self.runtime, valid, tenant_id, terminate=terminate)
+            revoked = revoke_for_caller(self.store, self.runtime, valid, tenant_id, terminate=terminate)
             if tenant_id is None and len(revoked) < len(valid):
                 await_polls_if_unknown(self.store, self.runtime, valid)
         return revoked

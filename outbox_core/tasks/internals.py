@@ -19,7 +19,7 @@ from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import Signature, _chain, _chord, chain, chunks, group, xmap, xstarmap
 from celery.local import PromiseProxy, Proxy
-from celery.result import AsyncResult, ResultBase
+from celery.result import AsyncResult, ResultBase, ResultSet
 from celery.utils.functional import _regen
 from celery.utils.imports import symbol_by_name
 from kombu import serialization
@@ -284,6 +284,13 @@ def add_async_methods(of_results: Iterable[Callable[..., Any]], of_signatures: I
     for cls, methods in ((ResultBase, of_results), (Signature, of_signatures)):
         for method in methods:
             setattr(cls, method.__name__, method)
+
+
+@cache
+def wrap_result_revoke(wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
+    """Wrap the `revoke` of every result and set of results, once. Celery gives `control.revoke` only their ids."""
+    for cls in (AsyncResult, ResultSet):
+        cls.revoke = wrap(cls.revoke)
 
 
 @cache

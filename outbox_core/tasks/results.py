@@ -10,18 +10,21 @@ import base64
 import logging
 from collections import defaultdict
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import datetime, timedelta
-from functools import partial
+from functools import partial, wraps
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Any
 
 from celery import states
 from celery.exceptions import TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeoutError
+from celery.result import ResultSet
 from kombu.exceptions import EncodeError
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
-from outbox_core.common.ids import as_id, join_key, require_id
+from outbox_core.common.ids import RANDOM_UUID, as_id, join_key, require_id
 from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
 from outbox_core.common.times import real_monotonic
 from outbox_core.engine.keys.unique import receipt_key
@@ -29,7 +32,8 @@ from outbox_core.engine.model.chunks import is_large, split
 from outbox_core.engine.model.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
-from outbox_core.engine.run.running import current_tenant
+from outbox_core.engine.run.running import assigned, current_tenant, tenants_to_search
+from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.engine.workflows.ending import STORE_RESULT
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
 from outbox_core.tasks.current import current_attempt
@@ -43,6 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
     from concurrent.futures import Future
 
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.store import ResultStore
@@ -64,12 +69,16 @@ _WARNING_GAP_S = 10.0
 _REVOKED = frozenset({DropReason.REVOKED, DropReason.EXPIRED, CANCELLED})
 _WITHOUT_RESULT = {DropReason.IGNORED.value: states.IGNORED, DropReason.REPLACED.value: states.STARTED}
 
+revoking_results: ContextVar[Sequence[Any]] = ContextVar("outbox_revoking_results", default=())
+"""The results whose `revoke` is calling `control.revoke`."""
+
 
 class OutboxBackend(KeyValueHooks):
     """Reports the stored state of a durable task, and keeps Celery's usual values for everything else.
 
     An id is enough to read a result. If several tenants have it, the current tenant's task is read, and `for_tenant`
-    chooses another. A failed task with `ignore_result` reports a DefinitiveError with the text of its exception.
+    chooses another. A named tenant's task does not find an id that another named tenant has chosen.
+    A failed task with `ignore_result` reports a DefinitiveError with the text of its exception.
     """
 
     key_t = str
@@ -182,9 +191,11 @@ class OutboxBackend(KeyValueHooks):
     def remove_result(self, task_id: Any) -> None:
         """Also remove the result from its task."""
         task_id = as_id(task_id)
-        if row := self._rows([task_id]).get(task_id):
+        rows, foreign = self._rows([task_id])
+        if row := rows.get(task_id):
             self._store.forget(row.tenant_id, task_id)
-        super().remove_result(task_id)
+        if not foreign:
+            super().remove_result(task_id)
 
     # Reading
 
@@ -200,8 +211,10 @@ class OutboxBackend(KeyValueHooks):
 
     def _read(self, task_ids: Sequence[str], fetched: Fetched | None = None) -> dict[str, Meta]:
         store = fetched or self._store
-        rows = self._rows(task_ids, fetched)
+        rows, foreign = self._rows(task_ids, fetched)
         metas = {task_id: self._final(row) for task_id, row in rows.items() if _is_final(row)}
+        for task_id in foreign:  # A value has no tenant, so the one under this id would be the other tenant's.
+            metas[task_id] = _meta(states.PENDING)
         attempt = current_attempt.get()
         if attempt is not None and attempt.stored_result and attempt.is_ending:
             own = rows.get(attempt.run.effect.task_id)
@@ -213,24 +226,38 @@ class OutboxBackend(KeyValueHooks):
         for task_id, key in keys.items():
             metas[task_id] = self._current(rows.get(task_id), values.get(key))
         if merged := read_receipts(values, unknown, self.tenant):
+            merged = {one: task for one, task in merged.items() if self._may_read(one, task.tenant_id)}
             shared = self._read(list({task.task_id for task in merged.values()}), fetched)
             metas |= {call_id: shared[task.task_id] for call_id, task in merged.items()}
         return {task_id: {**meta, "task_id": task_id} for task_id, meta in metas.items()}
 
-    def _rows(self, task_ids: Sequence[str], fetched: Fetched | None = None) -> dict[str, StoredEffect]:
-        """Return the effect of each id that has one: that of the current tenant, or else the only one."""
+    def _rows(
+        self, task_ids: Sequence[str], fetched: Fetched | None = None
+    ) -> tuple[dict[str, StoredEffect], list[str]]:
+        """Return the effect that each id stands for, and the ids that only other tenants have.
+
+        The effect is that of the current tenant, or else the only one that the caller may read.
+        """
         by_id: dict[str, dict[str, StoredEffect]] = defaultdict(dict)
         for row in (fetched or self._store).tasks(task_ids, self.tenant):
             by_id[row.task_id][row.tenant_id] = row
         rows = {}
+        foreign = []
         for task_id, by_tenant in by_id.items():
             own = by_tenant.get(current_tenant.get())
-            if own is None and len(by_tenant) > 1:
+            found = [own] if own else [row for owner, row in by_tenant.items() if self._may_read(task_id, owner)]
+            if len(found) > 1:
                 raise InvalidInputError(
                     f"several tenants have a task {task_id}; pass backend=app.backend.for_tenant(...) to AsyncResult"
                 )
-            rows[task_id] = own or next(iter(by_tenant.values()))
-        return rows
+            if found:
+                rows[task_id] = found[0]
+            else:
+                foreign.append(task_id)
+        return rows, foreign
+
+    def _may_read(self, task_id: str, owner: str) -> bool:
+        return not {None, owner}.isdisjoint(tenants_to_search(task_id, self.tenant))
 
     def _final(self, row: StoredEffect) -> Meta:
         """Return the result of a task that has ended. One that was not stored is derived from its outcome."""
@@ -378,6 +405,45 @@ class _Wait:
                 _Wait._warned_at = real_monotonic()
                 _logger.warning("results cannot be read, still waiting: %s", error)
             return {}
+
+
+def bind_to_tenant(result: Any, tenant_id: str) -> None:
+    """Make a result read and revoke only this tenant's call, because another tenant may have chosen the same id."""
+    result.outbox_tenant = tenant_id
+    if isinstance(result.backend, OutboxBackend):
+        result.backend = result.backend.for_tenant(tenant_id)
+
+
+def bind_to_tenants(result: Any, calls: Sequence[NewTask]) -> None:
+    """Apply `bind_to_tenant` to each result in a canvas whose id was chosen, unless two of its tenants share the id."""
+    owners: dict[str, set[str]] = defaultdict(set)
+    for call in calls:
+        place = call.chord_write.place if isinstance(call.chord_write, ChordStarted) else call.place
+        for task_id in filterfalse(RANDOM_UUID.fullmatch, (call.task_id, *(place.later if place else ()))):
+            owners[task_id].add(call.tenant_id)
+    remaining = [result] if owners else []
+    seen = set()
+    while remaining:
+        one = remaining.pop()
+        if one is None or id(one) in seen:
+            continue
+        seen.add(id(one))
+        remaining.append(one.parent)
+        if isinstance(one, ResultSet):
+            remaining += one.results
+        elif len(owners.get(as_id(one.id), ())) == 1:
+            bind_to_tenant(one, *owners[as_id(one.id)])
+
+
+def noting_results(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a result's `revoke` so that it sets `revoking_results`."""
+
+    @wraps(original)
+    def revoke(result: Any, /, *args: Any, **options: Any) -> Any:
+        with assigned(revoking_results, result.results if isinstance(result, ResultSet) else [result]):
+            return original(result, *args, **options)
+
+    return revoke
 
 
 def _is_final(row: StoredEffect) -> bool:

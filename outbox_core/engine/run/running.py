@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import re
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from outbox_core.common.ids import RANDOM_UUID
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.tracebacks import stored_traceback
 from outbox_core.common.user_code import log_failure, reraise_shutdown
@@ -66,8 +66,6 @@ _JITTER_LOW, _JITTER_WIDTH = 0.8, 0.4
 
 _unknown_log = logging.getLogger("outbox.unknown")
 
-_RANDOM_UUID = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[47][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}", re.IGNORECASE)
-
 
 class assigned(Generic[_T]):  # noqa: N801 - used as a function, like `contextlib.suppress`
     """Set a context variable for the duration of the block. Each run uses many, and a generator would be slower."""
@@ -96,7 +94,7 @@ def tenants_to_search(task_id: str, tenant_id: str | None = None, caller: str | 
     default tenant. A random UUID belongs to one call, whatever its tenant.
     """
     caller = caller or current_tenant.get()
-    if tenant_id is not None or caller == DEFAULT_TENANT or _RANDOM_UUID.fullmatch(task_id):
+    if tenant_id is not None or caller == DEFAULT_TENANT or RANDOM_UUID.fullmatch(task_id):
         return (tenant_id,)
     return (caller, DEFAULT_TENANT)
 

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.common.ids import TASKS, Id, as_id, is_event_id, split_key, task_bot_id
 from outbox_core.common.tags import require_tags, tag_entries
+from outbox_core.engine.run.running import tenants_to_search
 from outbox_core.errors import EffectNotFoundError, EventNotFoundError, InvalidInputError
 from outbox_core.operations.api import OperatorMethods
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.model.workers import Worker
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.workflow import WorkflowView
     from outbox_core.operations.tasks.workflow.listing import WorkflowPage
     from outbox_core.tasks.states import TaskState
+
+_T = TypeVar("_T")
 
 
 class TaskOperatorMethods(OperatorMethods):
@@ -87,7 +90,7 @@ class TaskOperatorMethods(OperatorMethods):
         times = dead_filter(since=since, until=until)
         tenant_id = self._tenant_id(tenant)
         words = None if search is None else ArgumentSearch(search)
-        ids = [self._effect_id(task_id, tenant_id) for task_id in task_ids]
+        ids = [_search(self._effect_id, task_id, tenant_id) for task_id in task_ids]
         queues = self._stored_queues(queue)
         scan = TaskScan(
             now=self.store.maintenance.estimated_now(),  # Each read replaces it.
@@ -168,10 +171,12 @@ class TaskOperatorMethods(OperatorMethods):
         A call that has committed in PostgreSQL, and that no worker has relayed yet, is `waiting`.
         Raises EffectNotFoundError if it is not stored, and InvalidInputError if several tenants have the id.
         """
+        return _search(self._task, task_id, self._tenant_id(tenant))
+
+    def _task(self, task_id: Id, tenant_id: str | None) -> TaskDetail:
         from outbox_core.operations.tasks.detail import task_detail
         from outbox_core.operations.tasks.unrelayed import unrelayed_detail
 
-        tenant_id = self._tenant_id(tenant)
         read = partial(task_detail, self.store, self.runtime.limits, task_id, tenant_id, self.runtime.declared_quotas())
         with suppress(EffectNotFoundError):
             return read()
@@ -184,13 +189,16 @@ class TaskOperatorMethods(OperatorMethods):
 
         It is cheap enough to poll: it takes one command, or two while the task waits for a called group.
         """
+        return _search(self._progress, task_id, self._tenant_id(tenant))
+
+    def _progress(self, task_id: Id, tenant_id: str | None) -> TaskProgress:
         from outbox_core.operations.tasks.progress import TaskProgress, task_progress
         from outbox_core.tasks.states import TaskState
 
-        read = partial(task_progress, self.store, as_id(task_id), self._tenant_id(tenant))
+        read = partial(task_progress, self.store, as_id(task_id), tenant_id)
         with suppress(EffectNotFoundError):
             return read()
-        if self._unrelayed(task_id, self._tenant_id(tenant)):
+        if self._unrelayed(task_id, tenant_id):
             return TaskProgress(TaskState.WAITING)
         return read()  # It may have been relayed since the first read.
 
@@ -233,7 +241,10 @@ class TaskOperatorMethods(OperatorMethods):
 
         wanted = as_id(any_id)
         tenant_id = self._tenant_id(tenant)
-        return view_workflow(self.store, self.runtime.limits, wanted, tenant_id) if is_event_id(wanted) else None
+        for searched in tenants_to_search(wanted, tenant_id) if is_event_id(wanted) else ():
+            if view := view_workflow(self.store, self.runtime.limits, wanted, searched):
+                return view
+        return None
 
     def find_workflows(
         self,
@@ -277,6 +288,18 @@ class TaskOperatorMethods(OperatorMethods):
         from outbox_core.engine.model.workers import current_workers
 
         return current_workers(self.store.workers.all())
+
+
+def _search(read: Callable[[Id, str | None], _T], any_id: Id, tenant_id: str | None) -> _T:
+    """Read a task in the first tenant that has it, of those that the caller may mean. An effect id names its tenant."""
+    task_id = as_id(any_id)
+    errors = []
+    for searched in tenants_to_search(task_id, tenant_id) if is_event_id(task_id) else (tenant_id,):
+        try:
+            return read(any_id, searched)
+        except EffectNotFoundError as error:
+            errors.append(error)
+    raise errors[0]
 
 
 def _states(state: str | None, *, with_error: bool, with_step: bool = False) -> tuple[TaskState, ...]:

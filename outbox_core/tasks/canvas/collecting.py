@@ -35,6 +35,7 @@ from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fi
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
 from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas, wrap_canvas_options, wrap_canvas_parts
 from outbox_core.tasks.no_broker import require_broker
+from outbox_core.tasks.results import bind_to_tenants
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.postponed import limited_waits
@@ -189,9 +190,11 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
         with (
             acting_for(as_id(tenant or current_tenant.get())),
             keeping_own_tags(app, signature, options),
-            collected(app, _queue_of(app, durable), session),
+            collected(app, _queue_of(app, durable), session) as canvas,
         ):
-            return send()
+            result = send()
+            bind_to_tenants(result, canvas.calls)
+            return result
 
     return apply
 

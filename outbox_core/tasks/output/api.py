@@ -71,8 +71,8 @@ class OutputMethods(OutboxBase):
     def _awaits_relay(self, reader: _Reader) -> bool:
         """Return whether the call is still in PostgreSQL."""
         wanted = reader.cursor.wanted
-        text = text_of_call(wanted.task_id, wanted.tenant_id)
-        return not reader.is_in_test and bool(self._rows_wait([text]))
+        texts = [text_of_call(wanted.task_id, tenant_id) for tenant_id in wanted.searched]
+        return not reader.is_in_test and bool(self._rows_wait(texts))
 
     def output_page(
         self, task_id: Id, *, after: int | None = None, limit: int = 200, tenant: Id | None = None

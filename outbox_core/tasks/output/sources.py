@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from outbox_core.common.ids import split_key
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.streams import stored_stream_of
+from outbox_core.engine.run.running import tenants_to_search
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.output.model import Progress
 from outbox_core.tasks.output.planned import read_planned
@@ -29,6 +30,11 @@ class Wanted(NamedTuple):
     task_id: str
     tenant_id: str | None
     current_tenant_id: str
+
+    @property
+    def searched(self) -> tuple[str | None, ...]:
+        """The tenants in which to look for the call, in order. None stands for all tenants."""
+        return tenants_to_search(self.task_id, self.tenant_id, self.current_tenant_id)
 
 
 class Source(NamedTuple):
@@ -84,7 +90,7 @@ class Sources:
         if wanted.task_id not in self._merged:
             return wanted
         tenant_id, task_id = self._merged[wanted.task_id]
-        is_other_tenant = wanted.tenant_id not in {None, tenant_id}
+        is_other_tenant = {None, tenant_id}.isdisjoint(wanted.searched)
         return wanted if is_other_tenant else wanted._replace(task_id=task_id, tenant_id=tenant_id)
 
     def source(self, wanted: Wanted) -> Source:
@@ -125,7 +131,8 @@ def _of_tenant(by_tenant: Mapping[str, _T], wanted: Wanted) -> list[_T]:
     tenant_id = wanted.tenant_id or wanted.current_tenant_id
     if tenant_id in by_tenant:
         return [by_tenant[tenant_id]]
-    return [] if wanted.tenant_id else list(by_tenant.values())
+    searched = wanted.searched
+    return [entry for owner, entry in by_tenant.items() if owner in searched or None in searched]
 
 
 def _only(candidates: list[_T], wanted: Wanted) -> _T:

@@ -17,7 +17,7 @@ from outbox_core.engine.model.revocations import LONGEST_TRANSACTION, applies
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE
 from outbox_core.engine.run.revocations import await_commit_or_polls
-from outbox_core.engine.run.running import current_tenant
+from outbox_core.engine.run.running import current_tenant, tenants_to_search
 from outbox_core.engine.workflows.ending import storing_revoked
 from outbox_core.engine.workflows.store.unread import report_unread_signals
 from outbox_core.errors import OutboxError
@@ -47,6 +47,26 @@ _not_found: deque[str] = deque(maxlen=_MAX_REMEMBERED)
 def valid_task_ids(task_ids: Iterable[Id]) -> list[str]:
     """Return those ids that a stored task can have."""
     return [task_id for task_id in map(as_id, task_ids) if is_event_id(task_id)]
+
+
+def revoke_for_caller(
+    store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, *, terminate: bool
+) -> list[Revoked]:
+    """Like `revoke_tasks`, for ids that the application has given. `tenants_to_search` says where they are looked for.
+
+    An id that the caller's own tenant has not stored is revoked there too, because its call may be uncommitted.
+    """
+    revoke = partial(revoke_tasks, store, runtime, terminate=terminate)
+    confined = {task_id for task_id in task_ids if tenants_to_search(task_id, tenant_id) != (tenant_id,)}
+    revoked = revoke([task_id for task_id in task_ids if task_id not in confined], tenant_id)
+    if confined:
+        own_tenant = current_tenant.get()
+        revoked += revoke(sorted(confined), own_tenant)
+        if others := _others(list(confined), revoked):
+            own = {task.task_id for task in store.results.tasks(others, own_tenant, latest=True)}
+            own.update(merged_into(store.results, others, own_tenant))
+            revoked += revoke([task_id for task_id in others if task_id not in own], DEFAULT_TENANT)
+    return revoked
 
 
 def revoke_tasks(
@@ -163,7 +183,8 @@ def await_polls_if_unknown(store: Store, runtime: Runtime, task_ids: Sequence[st
     """Wait until every worker has read these revocations, if one may be of an uncommitted call of any tenant."""
     from outbox_core.admin.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
 
-    has_tenants = any(tenant_id != DEFAULT_TENANT for tenant_id in store.maintenance.tenants("", 2))
+    task_ids = [task_id for task_id in task_ids if None in tenants_to_search(task_id)]
+    has_tenants = task_ids and any(tenant_id != DEFAULT_TENANT for tenant_id in store.maintenance.tenants("", 2))
     if not has_tenants or not may_have_workers(store):
         return
     if set(task_ids) - {task.task_id for task in store.results.tasks(task_ids)}:

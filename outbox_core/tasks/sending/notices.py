@@ -31,6 +31,9 @@ _logger = logging.getLogger("outbox.run")
 STORED = "outbox_stored"
 """The argument of a `revoke` command which says that its sender has stored the revocation."""
 
+OF_ONE_TENANT = "outbox_of_one_tenant"
+"""The argument of a `revoke` command that lists the ids which a worker must not revoke in every tenant."""
+
 
 def send_sent_event(task: Any, call: NewTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
     """Publish `task-sent`, with the caller's producer and retry policy as in Celery. An event loop does not wait."""

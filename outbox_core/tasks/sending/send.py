@@ -38,8 +38,9 @@ from outbox_core.tasks.internals import (
     on_finalize,
     publisher,
     wrap_backends,
+    wrap_result_revoke,
 )
-from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.results import OutboxBackend, bind_to_tenant, noting_results
 from outbox_core.tasks.sending.broker import Broker
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.deferring import note_call
@@ -81,6 +82,7 @@ def extend_sending(app: Any) -> None:
     extend_canvas()
     add_attributes(StepAttribute())
     add_async_methods(RESULT_METHODS, SIGNATURE_METHODS)
+    wrap_result_revoke(noting_results)
     extend_current_task(coroutine_task)
     on_finalize(app, partial(register_builtins, app))
 
@@ -285,8 +287,8 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
         note_call()
         publication.send_after()
         _register(app, result, options)
-        if call.may_exist and isinstance(task.backend, OutboxBackend):  # Another tenant may have chosen the same id.
-            result.backend = task.backend.for_tenant(call.tenant_id)
+        if call.may_exist:
+            bind_to_tenant(result, call.tenant_id)
         if sends_event and not result.duplicate:
             send_sent_event(task, call, args, kwargs, options)
     return result

@@ -19,7 +19,7 @@ from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
 from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
-from outbox_core.tasks.sending.notices import STORED
+from outbox_core.tasks.sending.notices import OF_ONE_TENANT, STORED
 from outbox_core.tasks.task import is_durable
 from outbox_core.worker.celery.internals.consumer import wrap_command
 
@@ -56,7 +56,8 @@ def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
                 request.terminate(state.consumer.pool, signal=options.get("signal"))
         return None
     if (service := getattr(state.consumer, "outbox_service", None)) and service.dispatcher:
-        in_background("remote control", partial(_store_revocation, service.outbox, task_ids))
+        of_any_tenant = [task_id for task_id in task_ids if str(task_id) not in options.get(OF_ONE_TENANT, ())]
+        in_background("remote control", partial(_store_revocation, service.outbox, of_any_tenant))
     return original(state, **options)
 
 
