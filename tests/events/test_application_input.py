@@ -24,10 +24,10 @@ from pydantic import BaseModel
 from starlette.datastructures import Headers
 from werkzeug.datastructures import EnvironHeaders
 
-from outbox_core import InvalidInputError, Outbox
+from outbox_core import InvalidInputError, Outbox, StrictModeError
 from outbox_core.cli import outbox as cli
 from outbox_core.cli.options import parse_time
-from outbox_core.errors import OutboxWarning, SubscriptionNotFoundError
+from outbox_core.errors import SubscriptionNotFoundError
 from outbox_core.events.bots import Bot
 from outbox_core.handlers import registry
 from outbox_core.local import LocalOutbox
@@ -216,8 +216,8 @@ def test_a_time_without_a_zone_is_announced_as_utc(capsys):
     assert capsys.readouterr().err == "--since 2026-01-09 has no time zone and is read as UTC\n"
 
 
-def test_a_term_with_surrounding_space_is_reported():
-    with pytest.warns(OutboxWarning, match=r"did you mean 'order'\?"):
+def test_a_term_with_surrounding_space_is_refused():
+    with pytest.raises(StrictModeError, match=r"did you mean 'order'\?"):
         Outbox.local().subscribe("acme", "s", "bot", types=[" order "])
     result = CliRunner().invoke(cli, "subscriptions add --tenant acme s --bot bot --type ' order '")
     assert result.exit_code == 2

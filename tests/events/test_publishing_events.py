@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from pymongo import AsyncMongoClient, MongoClient
 
-from outbox_core import InvalidInputError, OutboxWarning
+from outbox_core import InvalidInputError, StrictModeError
 from outbox_core.events.model import Event
 
 pytestmark = [pytest.mark.quick, pytest.mark.promise("E53")]
@@ -108,17 +108,15 @@ def test_a_change_of_a_card_shares_the_fate_of_its_session(app, session):
 
 
 @pytest.mark.usefixtures("kit")
-def test_an_append_that_does_not_join_the_transaction_survives_its_rollback(app):
+def test_an_append_in_a_transaction_is_refused_unless_it_is_meant_to_survive_a_rollback(app):
     def body(_transaction):
-        for _ in range(2):
-            app.outbox.append("acme", type="stays")
         with app.outbox.outside_transaction():
             app.outbox.append("acme", type="intended")
-        raise LookupError
+        app.outbox.append("acme", type="refused")
 
-    with pytest.warns(OutboxWarning, match="outbox.publish would join it"), pytest.raises(LookupError):
+    with pytest.raises(StrictModeError, match=r"outbox\.publish would join it"):
         app.outbox.run_in_transaction("acme", body)
-    assert log_of(app.outbox, "acme") == ["stays", "stays", "intended"]
+    assert log_of(app.outbox, "acme") == ["intended"]
 
 
 def test_a_board_can_be_created_again_after_it_was_bound(kit):

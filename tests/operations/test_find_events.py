@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core import InvalidInputError, Match, OutboxWarning
+from outbox_core import InvalidInputError, Match, install
 from outbox_core.events.append import new_event
 from outbox_core.events.matching import effects_for_event
 from outbox_core.events.model import Horizon
@@ -74,10 +74,10 @@ def test_the_status_is_also_read_from_older_journal_entries(outbox):
     assert statuses(outbox) == {str(number): "mail (ended)" if number % 2 else UNMATCHED for number in range(70)}
 
 
-def test_cancelled_skipped_damaged_and_paused_events_say_so(outbox):
+def test_cancelled_skipped_damaged_and_paused_events_say_so(app, outbox):
+    install(app, allow=["event-with-run-id"])
     outbox.publish("order.placed", event_id="cancelled")
-    with pytest.warns(OutboxWarning, match="event-with-run-id"):
-        outbox.publish("order.placed", event_id="report", run_id="run")
+    outbox.publish("order.placed", event_id="report", run_id="run")
     outbox.publish("order.placed", event_id="damaged")
     outbox.store.database["board_events"].update_one({"event_id": "damaged"}, {"$set": {"data": 7}})
     outbox.drain_tenant("default")

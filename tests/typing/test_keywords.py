@@ -35,7 +35,7 @@ def test_the_options_of_a_step():
 
 def test_the_options_of_a_call():
     """Those for the broker need no types, because a stored call ignores them."""
-    accepted = {*calls._KNOWN, *misspelt._CALL_OPTIONS, *misspelt._NEW_CALL_OPTIONS, "tags"}
+    accepted = {*calls._KNOWN, *misspelt._CALL_OPTIONS, *misspelt._DURABLE_CALL_OPTIONS, "tags"}
     internal = {*SET_BY_CELERY, calls.RANK, calls.OWN_TAGS, calls.HEADER_TAGS}
     assert keywords(Call.__call__) | set(calls._PUBLISHING) == accepted - internal
 
@@ -46,7 +46,7 @@ def test_the_options_of_a_task():
     accepted = {
         *(name for name in attributes if not name.startswith(("_", "outbox_"))),
         *(field.name for field in fields(Flow) if field.init),
-        *(*misspelt._TASK_OPTIONS, *misspelt._NEW_TASK_OPTIONS, *misspelt._CELERY_TASK_OPTIONS, "on"),
+        *(*misspelt._TASK_OPTIONS, *misspelt._CELERY_TASK_OPTIONS, "on"),
     }
     celerys = {*vars(Task), *signature(Celery._task_from_fun).parameters, "retry_kwargs"}
     typed = keywords(get_overloads(durable_task)[-1])

@@ -14,7 +14,7 @@ from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import PyMongoError
 
 from outbox_core import install
-from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxWarning, TransientError, UnclearCommitError
+from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError, UnclearCommitError
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
 from outbox_core.testing import OutboxTest
 from tests.tasks.canvas.test_canvas import OPERATOR
@@ -208,8 +208,8 @@ def test_debounce_replaces_the_arguments_and_postpones_the_start(site):
 def test_debounce_max_bounds_the_delay_and_the_task_has_one_key_by_default(app, kit):
     site = Site(app)
     app.finalize()
-    with pytest.warns(OutboxWarning, match="debounce-without-key"):
-        reindex = site.task(unique_key=None, debounce=30, debounce_max=70)
+    install(app, allow=["debounce-without-key"])
+    reindex = site.task(unique_key=None, debounce=30, debounce_max=70)
     for number in range(4):
         assert site.runs == []
         reindex.delay(number)

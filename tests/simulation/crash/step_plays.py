@@ -43,7 +43,7 @@ class _ActorOutbox(TaskMethods, SignalMethods):
     _has_store = _has_relay = True
     _has_sql_calls = False
     _waiting_rows = WaitingRows()
-    _in_thread = _sql_calls = _receipts = None
+    _in_thread = _sql_calls = _receipts = _substitute = None
 
     def _stored_in_sql(self, *_):
         return False

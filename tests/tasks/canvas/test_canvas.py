@@ -10,7 +10,7 @@ from celery.app.trace import build_tracer
 from celery.exceptions import ChordError, Reject
 from pymongo import MongoClient
 
-from outbox_core import DurableTask, OutboxWarning, install
+from outbox_core import DurableTask, StrictModeError, install
 from outbox_core.engine.model.stored_queues import large_queue, paged_queue
 from outbox_core.errors import DefinitiveError
 from outbox_core.testing import OutboxTest
@@ -310,8 +310,10 @@ def test_a_replacement_takes_over_the_id_the_chain_and_the_chord(shop, replaceme
 def test_a_caller_cannot_take_over_a_replaced_id(shop):
     shop.become.apply_async((shop.value.s(0).set(countdown=600) | shop.value.s(1),), task_id="once")
     shop.work()
-    with pytest.warns(OutboxWarning, match="reused-id"):
-        assert shop.value.apply_async((2,), task_id="once").duplicate
+    with pytest.raises(StrictModeError, match="reused-id"):
+        shop.value.apply_async((2,), task_id="once")
+    install(shop.app, allow=["reused-id"])
+    assert shop.value.apply_async((2,), task_id="once").duplicate
 
 
 def test_a_replaced_task_passes_on_its_ordering_key(shop):

@@ -1,7 +1,6 @@
 """Batch tasks and bots, in the test's own process."""
 
 import asyncio
-from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
@@ -220,9 +219,10 @@ def test_a_transaction_commits_the_writes_with_all_outcomes(app, define, mongo_h
 
     def body(task, calls):
         transaction = task.transaction
-        transaction.database["indexed"].insert_many([{"_id": call.id} for call in calls], session=transaction.session)
-        calls[0].succeed(1)
         calls[1].fail(ValueError("bad"))
+        documents = [{"_id": call.id} for call in (calls[0], calls[2])]
+        transaction.database["indexed"].insert_many(documents, session=transaction.session)
+        calls[0].succeed(1)
         if raises:
             raise OSError("down")
 
@@ -233,14 +233,13 @@ def test_a_transaction_commits_the_writes_with_all_outcomes(app, define, mongo_h
     index = define(body, transactional=True, on_success=on_success)
     after = app.task(name="after")(lambda value: value)
     results = [index.apply_async(("a",), task_id="a", link=after.s()), *send(index, "bc")]
-    with nullcontext() if raises else pytest.warns(OutboxWarning, match="failed-call-commits"):
-        app.outbox.run_slice("default", queue="#limit:index")
+    app.outbox.run_slice("default", queue="#limit:index")
     written = mongo_harness.database["indexed"].count_documents({})
     links = len(mongo_harness.raw("trigger_effects", bot_id="after"))
     if raises:
         assert ([one.state for one in results], written, links) == (["FAILURE"] * 3, 0, 0)
     else:
-        assert ([one.state for one in results], written, links) == (["SUCCESS", "FAILURE", "SUCCESS"], 3, 1)
+        assert ([one.state for one in results], written, links) == (["SUCCESS", "FAILURE", "SUCCESS"], 2, 1)
         assert (seen, results[0].get()) == ([["done", "done", "failed"]] * 2, 1)
 
 

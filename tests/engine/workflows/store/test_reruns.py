@@ -15,8 +15,8 @@ from tests.tasks.canvas.test_canvas import OPERATOR
 pytestmark = pytest.mark.promise("T16")
 
 
-def change(flows, action, *task_ids):
-    assert flows.app.outbox.find_tasks(*task_ids).change(action, **OPERATOR).settled == len(task_ids)
+def change(flows, action, *task_ids, **options):
+    assert flows.app.outbox.find_tasks(*task_ids).change(action, **OPERATOR, **options).settled == len(task_ids)
     flows.work()
 
 
@@ -58,7 +58,7 @@ def test_a_caller_that_ran_a_step_after_the_failure_waits_for_its_own_retry(flow
     caller = failed_call(flows, pay)
     change(flows, "retry", "b")
     assert state(flows, caller) == "failed"
-    change(flows, "retry", caller)
+    change(flows, "retry", caller, despite=["refund"])
     assert (state(flows, caller), flows.ran("value").count("b")) == ("succeeded", 1)
 
 
@@ -69,7 +69,6 @@ def test_a_child_that_fails_again_fails_its_caller_again(flows):
     assert (state(flows, caller), sorted(flows.ran("value"))) == ("failed", ["a", "c", "e"])
 
 
-@pytest.mark.filterwarnings("ignore:.*handled-step-retried")
 def test_a_wrapped_failure_is_tried_again_although_a_step_followed_it(flows):
     def charge(self):
         try:
@@ -82,7 +81,7 @@ def test_a_wrapped_failure_is_tried_again_although_a_step_followed_it(flows):
     result = flows.flow(charge).delay()
     flows.work()
     flows.broken.clear()
-    change(flows, "retry", result.id)
+    change(flows, "retry", result.id, despite=["alert"])
     assert flows.ran("value") == ["alert", "charge"]
 
 
