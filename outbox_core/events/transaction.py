@@ -13,6 +13,7 @@ from outbox_core.common.system import retry_transient
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
 from outbox_core.common.wait_budget import callers_commands, reserve_pause
+from outbox_core.engine.model.causes import current_work
 from outbox_core.engine.model.flow import DEFAULT_RETRIES
 from outbox_core.engine.model.job import Finished
 from outbox_core.engine.model.outcomes import settlement
@@ -37,6 +38,8 @@ from outbox_core.events.append import (
 )
 from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
 from outbox_core.events.staged_events import allocate_after_staged, stage_in_session
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.sql.uses import uses_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -46,6 +49,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.errors import StrictModeError
     from outbox_core.events.model import NewEvent, TenantEvent
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
@@ -123,13 +127,18 @@ class OutboxTransaction(CheckedTransaction):
 
     @property
     def database(self) -> Any:  # noqa: ANN401 - the driver's type
-        """The driver's database handle."""
-        return None if is_in_memory(self._transaction) else self._transaction.database
+        """The driver's database handle. Reads through it, and through its `client`, join the transaction."""
+        if is_in_memory(self._transaction):
+            return None
+        return getattr(self._transaction, "joining_database", self._transaction.database)  # A caller's has none.
 
     @property
     def checks(self) -> Checks:
         """The app's response to failed checks. Only the outbox uses it."""
         return self._runtime.checks
+
+    def _note_refusal(self, error: StrictModeError) -> None:
+        fail_run(error)
 
     @property
     def published(self) -> Mapping[str, Appended]:
@@ -201,6 +210,19 @@ class OutboxTransaction(CheckedTransaction):
         self._takes_events = False
         for appends in self._appends.values():
             tombstone_unused_sequences(appends.store, appends.unused_seqs)
+
+
+def fail_run(refusal: StrictModeError) -> None:
+    """Make the running task or bot fail, even if it catches the refusal.
+
+    A batch is left alone, because most of its calls may be correct. Its commit fails, and smaller batches follow.
+    """
+    jobs = current_work.get().jobs
+    if len(jobs) == 1:
+        uses = uses_of(jobs[0].effect)
+        uses.refusal = uses.refusal or refusal
+    if attempt := current_attempt.get():
+        attempt.stop_steps(refusal)
 
 
 @contextmanager

@@ -1,13 +1,13 @@
 """Writes that lack their transaction's session, and writes for a call that a transactional batch then fails."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext, suppress
 from importlib.machinery import ModuleSpec
 from types import FunctionType
 
 import pytest
 from pymongo import InsertOne
 
-from outbox_core import Batch, OutboxWarning, StrictModeError
+from outbox_core import Batch, StrictModeError
 from outbox_core.engine.model.flow import Flow
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest
@@ -48,26 +48,86 @@ def define_writer(app, write):
     return task
 
 
-@pytest.mark.quick
-def test_write_without_session_fires(make_app, rows):
+@pytest.mark.parametrize("method", [pytest.param("insert_one", marks=pytest.mark.quick), *list(WRITES)[1:]])
+def test_write_without_session_fails_the_task_before_the_write(make_app, rows, method):
     app = make_app()
-    result = define_writer(app, WRITES["insert_one"]).delay()
-    with pytest.warns(OutboxWarning, match=r"\[write-without-session:write\]") as caught:
-        app.outbox.run_slice("default")
-    assert (result.state, rows.count_documents({}), caught[0].filename) == ("SUCCESS", 1, __file__)
-
-
-@pytest.mark.parametrize("method", WRITES)
-def test_write_without_session_fires_before_the_write_if_strict(make_app, rows, method):
-    app = make_app(strict=True)
     result = define_writer(app, WRITES[method]).delay()
     app.outbox.run_slice("default")
     assert (result.state, type(result.result), rows.count_documents({})) == ("FAILURE", StrictModeError, 0)
+    assert "[write-without-session:write]" in str(result.result)
+
+
+def carry_on(_task): ...
+
+
+def raise_retried_error(_task):
+    raise ConnectionError
+
+
+def ask_for_retry(task):
+    raise task.retry(countdown=0)
+
+
+@pytest.mark.parametrize("reaction", [carry_on, raise_retried_error, ask_for_retry])
+@pytest.mark.parametrize("place", ["task", "batch", "step", "around step", "around run_in_transaction"])
+def test_a_refused_write_that_is_caught_neither_commits_nor_is_retried(make_app, rows, mongo_harness, place, reaction):
+    app = make_app()
+    runs = []
+
+    def write(transaction):
+        transaction.database["rows"].insert_one({}, session=transaction.session)
+        with nullcontext() if place.startswith("around") else suppress(StrictModeError):
+            transaction.database["rows"].insert_one({})
+
+    options = {"transactional": place in {"task", "batch"}, "batch": Batch(wait=0) if place == "batch" else None}
+
+    @app.task(name="write", bind=True, autoretry_for=(Exception,), default_retry_delay=0, shared=False, **options)
+    def task(self, *_calls):
+        runs.append(self.request.retries)
+        with suppress(StrictModeError):
+            if self.transactional:
+                write(self.transaction)
+            elif place == "around run_in_transaction":
+                app.outbox.run_in_transaction("default", write)
+            else:
+                self.step.transaction("write", write)
+        reaction(self)
+
+    result = task.delay()
+    for _ in range(2):
+        app.outbox.run_slice("default", queue="#limit:write" if place == "batch" else "")
+    assert (result.state, type(result.result), runs, rows.count_documents({})) == ("FAILURE", StrictModeError, [0], 0)
+    assert mongo_harness.database["trigger_effects"].find_one({"event_id": result.id})["state"] == "failed"
+
+
+def test_a_refused_write_that_is_caught_outside_a_task_prevents_the_commit(make_app, rows):
+    def write(transaction):
+        transaction.database["rows"].insert_one({}, session=transaction.session)
+        with suppress(StrictModeError):
+            transaction.database["rows"].insert_one({})
+
+    with pytest.raises(StrictModeError, match="write-without-session"):
+        make_app().outbox.run_in_transaction("default", write)
+    assert rows.count_documents({}) == 0
+
+
+def test_a_refused_write_that_a_batch_catches_fails_only_its_call(make_app, rows):
+    app = make_app()
+
+    def body(calls, write, _update):
+        for call in calls:
+            write([call.args[0]])
+            if call.args[0] == "bad":
+                with suppress(StrictModeError):
+                    app.tasks["index"].transaction.database["rows"].insert_one({})
+
+    assert [one.state for one in run_batch(app, body)] == ["SUCCESS", "FAILURE", "SUCCESS"]
+    assert rows.distinct("_id") == ["a", "c"]
 
 
 @pytest.mark.parametrize("block", ["using", "batch"])
 def test_write_without_session_fires_in_a_block_with_the_tasks_session(make_app, rows, block):
-    app = make_app(strict=True)
+    app = make_app()
 
     def write(rows):
         with getattr(app.outbox, block)(app.tasks["write"].transaction.session):
@@ -79,7 +139,7 @@ def test_write_without_session_fires_in_a_block_with_the_tasks_session(make_app,
 
 
 def test_write_without_session_fires_in_a_direct_call_and_in_a_step(make_app, rows):
-    app = make_app(strict=True)
+    app = make_app()
 
     @app.task(name="stepped", bind=True, shared=False)
     def stepped(self):
@@ -94,7 +154,7 @@ def test_write_without_session_fires_in_a_direct_call_and_in_a_step(make_app, ro
 
 
 def test_write_without_session_passes_for_deliberate_writes_and_those_of_the_outbox(make_app, rows):
-    app = make_app(strict=True, allow=["write-without-session:write"])
+    app = make_app(allow=["write-without-session:write"])
 
     @app.task(name="ordered", ordering_key=lambda: "key", shared=False)
     def ordered(): ...
@@ -127,7 +187,7 @@ def test_write_without_session_passes_for_deliberate_writes_and_those_of_the_out
     ],
 )
 def test_a_write_is_the_stores_by_its_package_and_not_by_its_files_name(make_app, rows, module, state):
-    app = make_app(strict=True)
+    app = make_app()
     write = FunctionType(WRITES["insert_one"].__code__, {"__name__": module, "__spec__": ModuleSpec(module, None)})
     result = define_writer(app, write).delay()
     app.outbox.run_slice("default")
@@ -135,7 +195,7 @@ def test_a_write_is_the_stores_by_its_package_and_not_by_its_files_name(make_app
 
 
 def test_write_without_session_passes_for_commands_and_pipelines_that_read_or_are_deliberate(make_app, rows):
-    app = make_app(strict=True)
+    app = make_app()
 
     def write(own):
         own.database.command("count", "rows")
@@ -209,15 +269,8 @@ def run_batch(app, body):
 
 
 @pytest.mark.parametrize("body", [write_then_fail, write_all_then_retry])
-def test_failed_call_commits_fires(make_app, rows, body):
-    with pytest.warns(OutboxWarning, match=r"\[failed-call-commits:index\]"):
-        run_batch(make_app(), body)
-    assert rows.distinct("_id") == ["a", "bad", "c"]
-
-
-@pytest.mark.parametrize("body", [write_then_fail, write_all_then_retry])
-def test_failed_call_commits_fires_for_that_call_alone_if_strict(make_app, rows, body):
-    results = run_batch(make_app(strict=True), body)
+def test_failed_call_commits_fires_for_that_call_alone(make_app, rows, body):
+    results = run_batch(make_app(), body)
     assert [one.state for one in results] == ["SUCCESS", "FAILURE", "SUCCESS"]
     assert (type(results[1].result), rows.distinct("_id")) == (StrictModeError, ["a", "c"])
 
@@ -247,8 +300,8 @@ def test_failed_call_commits_fires_for_calls_and_events(what):
             write_then_fail(calls, write, None)
 
         index.delay("bad")
-        with pytest.warns(OutboxWarning, match="failed-call-commits:index"):
-            kit.drain_and_run_all()
+        (effect,) = kit.drain_and_run_all()
+        assert "failed-call-commits:index" in effect.error
 
 
 def test_failed_call_commits_fires_for_a_bot():
@@ -261,5 +314,5 @@ def test_failed_call_commits_fires_for_a_bot():
     kit = OutboxTest(bots=[bot])
     kit.subscribe("pages", "index", types=["saved"])
     kit.publish("saved", {})
-    with pytest.warns(OutboxWarning, match="failed-call-commits:index"):
-        kit.drain_and_run_all()
+    (effect,) = kit.drain_and_run_all()
+    assert "failed-call-commits:index" in effect.error

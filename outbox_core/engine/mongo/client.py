@@ -22,7 +22,7 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.system import SystemClock
 from outbox_core.engine.mongo.errors import NothingListensError, translated
-from outbox_core.engine.mongo.internals import Client
+from outbox_core.engine.mongo.joining import JoiningClient
 from outbox_core.engine.mongo.write_checks import checked_write
 from outbox_core.errors import ConfigurationError
 
@@ -111,7 +111,7 @@ def connect(
     try:
         with translated():
             given = _known_options(url)
-            client = Client(
+            client = JoiningClient(
                 url,
                 connect=False,  # Most pool processes never send a command.
                 timeoutMS=timeout_ms,
@@ -154,8 +154,12 @@ def _warn_if_ignored(in_url: str, used: str) -> None:
 
 
 def database_of(client: MongoClient[Any], db_name: str) -> Database[dict[str, Any]]:
-    """Return the database with the outbox's options, overriding those of the client, which may be a caller's."""
-    return client.get_database(
+    """Return the database with the outbox's options, overriding those of the client, which may be a caller's.
+
+    Its reads join no transaction by themselves.
+    """
+    get_database = partial(MongoClient.get_database, client) if type(client) is JoiningClient else client.get_database
+    return get_database(
         db_name, codec_options=CODEC, read_concern=MAJORITY, write_concern=DURABLE, read_preference=Primary()
     )
 

@@ -79,7 +79,7 @@ class Client(MongoClient[dict[str, Any]]):
         write = partial(super()._retryable_write, retryable, func, session, operation, *args, **kwargs)
         if self.around_write is None:
             return write()
-        return self.around_write(self, _session_or_bound(self, session), operation, write)
+        return self.around_write(self, session_or_bound(self, session), operation, write)
 
     def _retryable_read(
         self, func: Any, read_pref: Any, session: Any, operation: str, *args: Any, **kwargs: Any
@@ -98,8 +98,7 @@ class Client(MongoClient[dict[str, Any]]):
 
     def _before_command(self, session: Any, operation: str) -> None:
         """Show `around_write` a command for which the application has chosen no session."""
-        chosen = _session_or_bound(self, session)
-        if self.around_write is not None and (chosen is None or getattr(chosen, "_implicit", False)):
+        if self.around_write is not None and _chosen_session(self, session) is None:
             self.around_write(self, None, operation, lambda: None)
 
     @contextmanager
@@ -117,18 +116,39 @@ class Client(MongoClient[dict[str, Any]]):
 
 
 def before_async_writes(client: Any, before: Callable[[object, object, str], None]) -> None:
-    """Call `before(client, session, operation)` before each write of an application's AsyncMongoClient."""
+    """Call `before(client, session, operation)` before the writes and commands of an application's AsyncMongoClient.
+
+    The replaced methods are those that `Client` extends for the same purpose.
+    """
     if "_retryable_write" in vars(client):
         return
 
     def write(retryable: Any, func: Any, session: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
-        before(client, _session_or_bound(client, session), operation)
+        before(client, _chosen_session(client, session), operation)
         return type(client)._retryable_write(client, retryable, func, session, operation, *args, **kwargs)
 
-    client._retryable_write = write
+    def read(func: Any, read_pref: Any, session: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        if getattr(getattr(func, "__self__", None), "_performs_write", False):
+            before(client, _chosen_session(client, session), "update")
+        elif kwargs.get("is_run_command"):
+            before(client, _chosen_session(client, session), operation)
+        return type(client)._retryable_read(client, func, read_pref, session, operation, *args, **kwargs)
+
+    def connect(read_preference: Any, session: Any, operation: str) -> Any:
+        before(client, _chosen_session(client, session), operation)
+        return type(client)._conn_for_reads(client, read_preference, session, operation)
+
+    vars(client).update(_retryable_write=write, _retryable_read=read, _conn_for_reads=connect)
 
 
-def _session_or_bound(client: Any, session: Any) -> Any:
+def _chosen_session(client: Any, session: Any) -> Any:
+    """Return the session that the application has chosen for a command, or None if the driver has lent one."""
+    chosen = session_or_bound(client, session)
+    return None if getattr(chosen, "_implicit", False) else chosen
+
+
+def session_or_bound(client: Any, session: Any) -> Any:
+    """Return `session`, or else the one that `ClientSession.bind` has made the default, or None."""
     return client._get_bound_session() if session is None and hasattr(MongoClient, "_get_bound_session") else session
 
 

@@ -74,9 +74,15 @@ def _server(client: MongoClient[Any]) -> _Server:
 def _reads_marker(database: Database[dict[str, Any]], client: MongoClient[Any]) -> bool:
     """Write a marker with the outbox's client, and look for it with the caller's, outside its transaction."""
     key = f"outbox-marker-{uuid4().hex}"
-    theirs = database_of(client, database.name).get_collection(RESULTS, read_concern=LOCAL)
-    theirs.find_one({"_id": key})  # A user who may not read is refused before anything is written.
+    theirs = database_of(client, database.name)
+
+    def is_found() -> bool:
+        """Use a command, because `find_one` would join the transaction of an asynchronous step."""
+        reply = theirs.command("find", RESULTS, filter={"_id": key}, readConcern=LOCAL.document)
+        return bool(reply["cursor"]["firstBatch"])
+
+    is_found()  # A user who may not read is refused before anything is written.
     database[RESULTS].insert_one(value_document(key, StoredValue("", ""), estimated_now(database), _MARKER_KEPT))
-    found = theirs.find_one({"_id": key})
+    found = is_found()
     database[RESULTS].delete_one({"_id": key})
-    return found is not None
+    return found

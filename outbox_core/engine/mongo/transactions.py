@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import asynccontextmanager, contextmanager
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pymongo
@@ -26,8 +27,9 @@ from outbox_core.engine.mongo.errors import (
     was_already_aborted,
 )
 from outbox_core.engine.mongo.internals import TransactionEnd, is_committed, is_starting, noting_refusals
+from outbox_core.engine.mongo.joining import for_application, join_async_reads
 from outbox_core.engine.mongo.sessions import in_thread, transaction_options, unwrapped
-from outbox_core.engine.mongo.write_checks import check_async_writes
+from outbox_core.engine.mongo.write_checks import check_async_writes, raise_refused_write
 from outbox_core.engine.run.replaying import refuse_replayed_write
 from outbox_core.errors import (
     ContentionError,
@@ -69,10 +71,16 @@ class MongoTransaction:
         self._limits = limits
         self._committed = False
 
+    @cached_property
+    def joining_database(self) -> Database[dict[str, Any]]:
+        """The handle for the application, whose reads join this transaction without being given its session."""
+        return for_application(self.database)
+
     def commit(self) -> None:
         if self._committed:
             return
         _require_open(self.session)
+        raise_refused_write(self.session)
         deadline = time.monotonic() + 2 * self._limits.op_timeout.total_seconds()
         while True:
             try:
@@ -198,6 +206,7 @@ class MongoTransactions:
             async with client.start_session() as session:
                 await session.start_transaction(ReadConcern("snapshot"), DURABLE, Primary())
                 check_async_writes(session, checks)
+                join_async_reads()
                 transaction = AsyncMongoTransaction(self, session, self._limits)
                 try:
                     await transaction.validate()
@@ -239,12 +248,16 @@ def _reporting_caught_refusal(session: object) -> Iterator[None]:
     """Raise InvalidInputError if the block continues after an error that has aborted the transaction and would recur.
 
     The server labels the next command's error as transient, so the transaction would be repeated for ever.
+
+    A write that the outbox has refused is raised instead of any later error, which could cause a retry.
     """
     with noting_refusals(session) as refusals:
         try:
             yield
-        except (*DRIVER_ERRORS, ContentionError, ExceptionGroup) as error:
-            if refusals and was_already_aborted(conflict_in(error)):
+        except Exception as error:
+            raise_refused_write(session)
+            may_conflict = isinstance(error, (*DRIVER_ERRORS, ContentionError, ExceptionGroup))
+            if refusals and may_conflict and was_already_aborted(conflict_in(error)):
                 raise InvalidInputError(
                     "the body has caught an error that aborted its transaction, so nothing is committed; let the error "
                     f"propagate, or avoid it, for example with an upsert: {refusals[0]}"

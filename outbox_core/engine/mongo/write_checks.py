@@ -10,6 +10,7 @@ from outbox_core.engine.mongo.internals import Client, before_async_writes
 from outbox_core.engine.run.batch_writes import note_batch_write
 from outbox_core.engine.run.replaying import refuse_replayed_write
 from outbox_core.engine.run.running import CheckedTransaction, current_transaction
+from outbox_core.errors import StrictModeError
 from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 _CHANGES_OF_DATA = frozenset({"insert", "update", "delete", "findAndModify", "bulkWrite"})
 _STORE_PACKAGES = frozenset({"mongo", "store", "stores"})
-_HOOKS = frozenset({__name__, Client.__module__})
+_HOOKS = frozenset({__name__, Client.__module__, f"{__package__}.joining"})
 
 
 def checked_write(client: object, session: object, operation: str, write: Callable[[], Any]) -> Any:  # noqa: ANN401
@@ -34,34 +35,54 @@ def checked_write(client: object, session: object, operation: str, write: Callab
     if own_session is None or own_session.client is not client:
         return write()
     if session is None and not _is_called_by_store():
-        _note_missing_session(transaction.checks.fail)
+        try:
+            _refuse(own_session, transaction.checks)
+        except StrictModeError as error:
+            transaction._note_refusal(error)  # noqa: SLF001 - not for the body
+            raise
     result = write()
     if session is own_session and _has_changed_data(operation, result):
         note_batch_write()
     return result
 
 
+def checked_session(client: object) -> Any:  # noqa: ANN401 - the driver's type
+    """Return the session of the current transaction, if the outbox has opened that on this client. Otherwise None."""
+    current = current_transaction.get()
+    if isinstance(current, CheckedTransaction):
+        sessions = [current.session]
+    else:  # The holder of a `using` block, in which an asynchronous body runs.
+        sessions = [one for one in current if hasattr(one, "outbox_checks")] if isinstance(current, list) else []
+    return next((one for one in sessions if one is not None and one.client is client and one.in_transaction), None)
+
+
 def check_async_writes(session: Any, checks: Checks) -> None:  # noqa: ANN401
-    """Report the writes through this session's AsyncMongoClient that lack the session while it is the current one."""
+    """Refuse the writes through this session's AsyncMongoClient that lack the session while it is the current one."""
     session.outbox_checks = checks
     before_async_writes(session.client, _check_async_write)
 
 
 def _check_async_write(client: object, session: object, operation: str) -> None:
-    """It never raises, because release 0.7.0 allows such a write in strict mode."""
-    holder = current_transaction.get()
-    if session is not None or operation not in _CHANGES_OF_DATA or not isinstance(holder, list):
-        return
-    for own in holder:
-        if hasattr(own, "outbox_checks") and own.client is client:
-            _note_missing_session(own.outbox_checks.report)
+    if session is None and operation in _CHANGES_OF_DATA and (own := checked_session(client)) is not None:
+        _refuse(own, own.outbox_checks)
 
 
-def _note_missing_session(note: Callable[..., None]) -> None:
+def _refuse(session: Any, checks: Checks) -> None:  # noqa: ANN401
+    """Fail the check. The session keeps the error, so that its transaction cannot commit if the body catches it."""
     context = log_context()
     name = context.get("bot") or context.get("consumer", "")
     detail = f"{name or 'the body of a transaction'} writes to MongoDB without the session of its transaction"
-    note(Check.WRITE_WITHOUT_SESSION, name, detail, example=context.get("event_id", ""))
+    try:
+        checks.fail(Check.WRITE_WITHOUT_SESSION, name, detail, example=context.get("event_id", ""))
+    except StrictModeError as error:
+        session.outbox_refused_write = error
+        raise
+
+
+def raise_refused_write(session: object) -> None:
+    """Raise the error with which a write was refused during a session's transaction, if one was."""
+    if error := getattr(session, "outbox_refused_write", None):
+        raise error
 
 
 def _is_called_by_store() -> bool:

@@ -8,8 +8,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.run.running import acting_for
-from outbox_core.errors import ContentionError, EventConflictError, InvalidInputError, UnclearCommitError
-from outbox_core.events.transaction import ConflictPauses
+from outbox_core.errors import (
+    ContentionError,
+    EventConflictError,
+    InvalidInputError,
+    StrictModeError,
+    UnclearCommitError,
+)
+from outbox_core.events.transaction import ConflictPauses, fail_run
 from outbox_core.tasks.steps.body_tasks import BodyTasks
 from outbox_core.tasks.steps.unawaited import never_awaited, requiring_awaits
 from outbox_core.tasks.task import outbox_of
@@ -41,6 +47,9 @@ async def transact_async(log: StepLog, step: StoredStep, body: Callable[[Any], o
                     return ended
             except (ContentionError, EventConflictError) as error:
                 pause_s = pauses.after(error)
+            except StrictModeError as error:
+                fail_run(error)
+                raise
             await asyncio.to_thread(runtime.clock.sleep, pause_s)
 
 

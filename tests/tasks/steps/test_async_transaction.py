@@ -10,7 +10,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import DuplicateKeyError, PyMongoError
 
-from outbox_core import InvalidInputError, Match, OutboxWarning
+from outbox_core import InvalidInputError, Match, StrictModeError
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.mongo.transactions import MongoTransaction
@@ -111,7 +111,7 @@ def test_writes_calls_events_and_signals_commit_with_the_step_or_not_at_all(flow
     ],
     ids=["insert_one", "insert_many", "update_one", "find_one_and_delete"],
 )
-def test_only_a_write_that_lacks_its_session_by_mistake_is_reported(flows, shop, monkeypatch, write):
+def test_only_a_write_that_lacks_its_session_by_mistake_is_refused(flows, shop, monkeypatch, write):
     async def flow(self, client):
         rows = client[shop.rows.database.name].rows
 
@@ -123,18 +123,16 @@ def test_only_a_write_that_lacks_its_session_by_mistake_is_reported(flows, shop,
 
         await self.step.transaction("correct", body, client=client)
         await write(rows)
-        before = len(findings)
+        assert findings == []
         await self.step.transaction("wrong", lambda _session: forgetful(rows), client=client)
-        return before
 
     async def forgetful(rows):
         await write(rows)
 
     findings = []
     monkeypatch.setattr(flows.app.outbox.runtime.checks, "on_failure", findings.append)
-    with pytest.warns(OutboxWarning, match=r"\[write-without-session:bill\]") as caught:
-        result = shop.run(flow)
-    assert (flows.result(result), len(findings), caught[0].filename) == (0, 1, __file__)
+    result = shop.run(flow)
+    assert (type(result.result), [one.key for one in findings]) == (StrictModeError, ["write-without-session:bill"])
 
 
 def test_a_write_conflict_calls_the_body_again(flows, shop):
