@@ -530,6 +530,8 @@ class NewTask:
     """Its keys and costs under its task's limits."""
     kept_position: int = 0
     """The position in that key of the task that it stands in for, or 0 for a new position."""
+    keeps_key: bool = False
+    """Whether it replaces the holder of an ordering key, and becomes the holder. It then has no `key` of its own."""
     unique: Unique | None = None
     """How it is merged with other calls."""
     merged_calls: int = 0

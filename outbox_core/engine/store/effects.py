@@ -55,6 +55,8 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import NewEffect, NewTask
 
+_KEPT_OF_KEY = ("ordering_key", "position", "dead_blocks")
+
 
 class MongoEffectStore(
     Claiming,
@@ -143,27 +145,31 @@ class MongoEffectStore(
         """Overwrite replaced tasks with the calls that take over their ids, and return the ids that were taken over.
 
         A task that calls `replace` keeps its document until the last task of the new canvas is stored under the same
-        id. `successors` pairs each call with its position in its ordering key.
+        id. `successors` pairs each call with its position in its ordering key. A call that `keeps_key` is stored in
+        the transaction in which the replaced task frees the key, so no other call can get the key in between.
         """
         session = session_of(transaction)
         by_id = {task_key(task.tenant_id, task.task_id): (task, position) for task, position in successors}
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
-        fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
+        fields = ["tenant_id", *_KEPT_OF_KEY, "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
         fields += ["bot_id", "origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS]
         fields += [OVERDUE, TAGS, *STREAM_FIELDS]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
                 own = {"tenant_id": old["tenant_id"]}
-                if old.get("key_changed"):  # The flag would be lost, so move it to a blocked effect of the key.
+                task, position = by_id[old["_id"]]
+                if old.get("key_changed") and not task.keeps_key:
+                    # The flag would be lost, so move it to a blocked effect of the key.
                     blocked = {**own, "ordering_key": old.get("ordering_key"), "state": State.BLOCKED.value}
                     effects.update_one(blocked, {"$set": {"key_changed": True}}, session=session, hint="ordered")
-                task, position = by_id[old["_id"]]
                 document = task_document(task.continuing(StoredEffect(old).claimed_at), now, revocations, position)
                 successor = self._continued(old, document, transaction) | inherited_deadline(old, document)
                 successor |= continued_tags(old, document)
                 successor |= continued_stream(old, successor)
                 successor |= continued_retention(old, successor)
+                if task.keeps_key:
+                    successor |= {name: old[name] for name in _KEPT_OF_KEY if name in old} | {"key_held": True}
                 if old.get("origin"):
                     successor["origin"] = {**old["origin"], "dependent": False, "provisional": False}
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)

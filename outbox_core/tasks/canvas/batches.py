@@ -47,7 +47,7 @@ def _can_wait(call: NewTask) -> bool:
     """The others depend on their order, or on the task that they follow."""
     if call.bot_id == STORE_CALLS or not (call.follows or call.members):
         return False
-    return not (call.chord_write or call.key or call.unique or call.continues)
+    return not (call.chord_write or call.key or call.keeps_key or call.unique or call.continues)
 
 
 def _holding(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> NewTask:

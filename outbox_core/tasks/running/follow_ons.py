@@ -73,6 +73,7 @@ class FollowOns:
         self._shorter_message = ""
         self._positions = positions_after(run.effect)
         self._chord_results: tuple[ChordResults, list[Any]] | None = None
+        self._passes_key = False
         self.headers: Mapping[str, Any] = {}
         """The headers that the calls inherit if their canvas has none."""
 
@@ -97,6 +98,12 @@ class FollowOns:
             raise InvalidInputError(
                 'a task under a limit with until="finished" can be replaced only by one durable task; use step.call'
             )
+        self._passes_key = bool(self._run.effect.ordering_key) and replacement.options.get("ordering_key") != ""
+        if self._passes_key and not replacement.subtask_type and first_durable(app, replacement) is None:
+            raise InvalidInputError(
+                f"task {self._task.name} has an ordering key, which its replacement {replacement.task} cannot keep "
+                f'because it is not durable; add it to `durable=`, or give up the key with `.set(ordering_key="")`'
+            )
         request = self._task.request
         refuse_held_limit(app, replacement, held_keys({"chord": request.chord, "chain": request.chain}))
         inherit_scheduled_for(app, replacement, self._state.request.get("scheduled_for"))
@@ -119,6 +126,9 @@ class FollowOns:
         effect = self._run.effect
         if self._state.is_settled or call.tenant_id != effect.tenant_id:
             return False
+        is_successor = self._state.is_replacing and call.task_id == effect.task_id
+        if is_successor and self._passes_key and (call.key is None or call.key.name == effect.ordering_key):
+            call = replace(call, key=None, keeps_key=True)
         if self._run.call.lasting_permit and call.task_id == effect.task_id:
             call = self._with_lasting_permit(call)
         if (call.task_id, call.bot_id) == (effect.task_id, effect.name) and not self._state.is_replacing:

@@ -129,7 +129,7 @@ def send_task(
     if task is None:
         if options.get("session") is not None:
             raise InvalidInputError(f"task {name} cannot join a transaction, because it is not durable")
-        if options.get("ordering_key") is not None:
+        if options.get("ordering_key") not in (None, ""):
             raise InvalidInputError(f"task {name} cannot have an ordering key, because it is not durable")
         refuse_unique(name, options)
         if name == CHUNKS and (tags := {**inherited_tags(), **given_tags(options)}):  # Its task makes the calls.

@@ -322,16 +322,16 @@ def test_a_replaced_task_passes_on_its_ordering_key(shop):
     for _ in range(2):
         shop.app.outbox.tenant("default").effects.unblock()
         shop.work()
-    assert sorted(shop.ran("value")) == [1, 2]
+    assert shop.ran("value") == [1, 2]
 
 
-def test_a_replacement_with_the_ordering_key_waits_behind_the_stored_calls(shop):
+def test_a_replacement_with_the_ordering_key_runs_before_the_stored_calls(shop):
     shop.become.apply_async((shop.value.s(1).set(ordering_key="k"),), ordering_key="k")
     shop.value.apply_async((2,), ordering_key="k")
     for _ in range(3):
         shop.app.outbox.tenant("default").effects.unblock()
         shop.work()
-    assert shop.ran("value") == [2, 1]
+    assert shop.ran("value") == [1, 2]
 
 
 def test_maps_of_a_durable_task_are_stored(shop):

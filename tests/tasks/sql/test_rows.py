@@ -58,6 +58,7 @@ NOT_CARRIED = {
     "revoked",  # Only a follow-on has these two.
     "continues",
     "kept_position",  # Only the call of an undo has this.
+    "keeps_key",  # Only a replacement has this.
     "merged_calls",  # Calls are merged only in MongoDB.
     "chunks",  # They have rows of their own.
     "result_number",  # It has a meaning only in the sender's process.
