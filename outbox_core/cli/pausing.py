@@ -198,17 +198,17 @@ def _describe(outbox: Outbox, scope: Scope) -> str:
 
 
 def _confirm_if_unknown(outbox: Outbox, scope: Scope, *, yes: bool) -> None:
-    """Ask on a terminal. A script may pause ahead of a deploy, so it is refused only if the app is strict."""
+    """Require confirmation of a name that nothing has, because a mistyped name would pause nothing."""
     if scope.kind not in {PauseKind.BOT, PauseKind.TENANT}:
         return
     bots = bots_in_use(mongo_database(outbox)) if scope.kind is PauseKind.BOT else ()
     problem = unknown_scope(outbox.store, scope, bots)
     if not problem:
         return
-    if not yes and outbox.runtime.checks.is_strict:
+    if not yes and not _can_ask():
         raise InvalidInputError(f"nothing was paused (--yes overrides this): {problem}")
     say(f"warning: {problem}")
-    if not yes and _can_ask():
+    if not yes:
         click.confirm("Pause it anyway?", abort=True, err=True)
 
 

@@ -12,19 +12,12 @@ from tests.checks.installed import installed
 
 @pytest.mark.parametrize("kind", ["bot", "tenant"])
 @pytest.mark.parametrize(
-    ("strict", "answer", "options", "is_paused"),
-    [
-        (False, None, [], True),
-        (False, "n", [], False),
-        (False, "y", [], True),
-        (False, "n", ["--yes"], True),
-        (True, None, [], False),
-        (True, None, ["--yes"], True),
-    ],
+    ("answer", "options", "is_paused"),
+    [(None, [], False), (None, ["--yes"], True), ("n", [], False), ("y", [], True), ("n", ["--yes"], True)],
 )
-def test_an_unknown_name_needs_confirmation(app_settings, monkeypatch, kind, strict, answer, options, is_paused):
+def test_an_unknown_name_needs_confirmation(app_settings, monkeypatch, kind, answer, options, is_paused):
     monkeypatch.setattr(pausing, "_can_ask", lambda: answer is not None)
-    with installed(app_settings, strict=strict) as app, monkeypatch.context() as patch:
+    with installed(app_settings) as app, monkeypatch.context() as patch:
         patch.setattr(type(app.outbox), "close", lambda _: None)
         words = ["pause", kind, "misspelt", "--why", "incident", *options]
         result = CliRunner().invoke(commands, words, input=answer, obj=SimpleNamespace(app=app))

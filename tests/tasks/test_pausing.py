@@ -134,9 +134,9 @@ def test_a_pause_that_would_hold_nothing_is_refused(cli, app, words, said):
 
 
 @pytest.mark.usefixtures("shop")
-def test_the_released_commands_warn_and_still_pause_and_lists_report_unknown_terms(cli, app):
-    assert "did you mean shop.charge" in cli("pause", "bot", "shop.chrage", *WHY)
-    assert "warning: tenant nobody" in cli("pause", "tenant", "nobody", *WHY)
+def test_an_unknown_name_is_paused_with_yes_and_lists_report_unknown_terms(cli, app):
+    assert "did you mean shop.charge" in cli("pause", "bot", "shop.chrage", "--yes", *WHY)
+    assert "warning: tenant nobody" in cli("pause", "tenant", "nobody", "--yes", *WHY)
     assert cli("pause", "bot", "shop.charge", *WHY) == "task shop.charge is paused\n"
     assert len(app.outbox.paused()) == 3
     for option in ("--name", "--queue", "--tenant", "--error"):
