@@ -274,7 +274,7 @@ def _one_of(*choices: str) -> BeforeValidator:
 
 
 def _parse_limit(text: str, default: object) -> object:
-    if isinstance(default, bool):
+    if isinstance(default, bool | None):
         return _switch(text)
     return parse_duration(text) if isinstance(default, timedelta) else parse_count(text, default)
 

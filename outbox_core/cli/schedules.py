@@ -51,7 +51,7 @@ for command in (show, pause, resume, run):
 @click.option("--timezone", default="UTC", show_default=True, metavar="ZONE", help="Time zone, such as Europe/Berlin.")
 @click.option("--type", metavar="TYPE", help="Event type.  [default: ID]")
 @click.option("--data", default="{}", metavar="JSON", help="Event data, as a JSON object.")
-@click.option("--catch-up", is_flag=True, help="Publish missed occurrences instead of skipping them.")
+@click.option("--catch-up", is_flag=True, help="Publish every missed occurrence, and not only the latest.")
 def set_schedule(*, data: str, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
     """Create or replace a schedule that publishes events. Quote CRON, for example "30 6 * * mon-fri".
 
@@ -95,7 +95,7 @@ def list_schedules(*, tenant: str | None, after: str, limit: int, as_json: bool)
 
 
 def _print_event_schedules(found: Sequence[Schedule]) -> None:
-    missed = {True: "catch up", False: "skip"}
+    missed = {True: "catch up", False: "latest"}
     print_table(
         ("schedule", "cron", "time zone", "type", "if missed", "last", "next"),
         ((s.schedule_id, s.cron, s.timezone, s.type, missed[s.catch_up], s.last_at, s.next_at) for s in found),

@@ -93,12 +93,6 @@ class Check(Enum):
         "The task matches `durable=`, but needs messages from the broker, so its calls are not stored.",
         "Leave the task out of `durable=`, or remove its own `Strategy` or its route to several queues.",
     )
-    MODEL_WITH_ALIASES = (
-        "model-with-aliases",
-        Response.CALL_RAISES,
-        "A model is stored under its field names, so a field that is read only by its alias gets its default.",
-        "Set `populate_by_name=True` in the model's configuration.",
-    )
     UNRENEWED_RUNS_CONTINUE = (
         "unrenewed-runs-continue",
         Response.NOT_LOADED,
@@ -355,12 +349,6 @@ class Check(Enum):
         Response.REPORTED,
         "The code's limit has changed since an operator overrode it, and the override still applies.",
         "Remove the override, or set it again to confirm it.",
-    )
-    MISSED_SCHEDULED_EVENT = (
-        "missed-scheduled-event",
-        Response.REPORTED,
-        "No worker ran when a scheduled event was due, so it was never published.",
-        "Publish the event by hand. Give the schedule `catch_up=True` to publish such events late.",
     )
     ENTRY_FIRED_TWICE = (
         "entry-fired-twice",

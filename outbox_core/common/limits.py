@@ -21,6 +21,9 @@ FAILOVER = timedelta(seconds=12)
 DEFAULT_LEASE = timedelta(seconds=30)
 """The lease, unless it is set or the other limits need a longer one."""
 
+DEFAULT_SCHEDULE_GRACE = timedelta(minutes=5)
+"""How late a scheduled event counts as on time, unless that is set. Only a grace that is set skips every later one."""
+
 DONE_TTL = timedelta(days=7)
 """The longest retention of done effects. It is fixed by the schema's TTL index."""
 
@@ -161,7 +164,7 @@ class Limits:
     settle_interval: timedelta = timedelta(milliseconds=25)
     slice_time: timedelta = timedelta(seconds=1)
     effect_lease: timedelta = DEFAULT_LEASE
-    end_unrenewed_runs: bool = False
+    end_unrenewed_runs: bool | None = None
     effect_time_limit: timedelta = timedelta(seconds=60)
     max_time_limit: timedelta = timedelta(hours=1)
     kill_grace: timedelta = timedelta(seconds=30)
@@ -182,7 +185,7 @@ class Limits:
     lifecycle_retention: timedelta = timedelta(days=30)
     prune_tick: timedelta = timedelta(hours=6)
     prune_batch: int = 5_000
-    schedule_grace: timedelta = timedelta(minutes=5)
+    schedule_grace: timedelta = DEFAULT_SCHEDULE_GRACE
     audit_bound: timedelta = timedelta(seconds=2)
 
     def __post_init__(self) -> None:

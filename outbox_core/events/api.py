@@ -273,8 +273,9 @@ class EventMethods(TaskMethods):
     ) -> Schedule:
         """Create or replace a schedule that publishes an event at each occurrence. `type` defaults to its id.
 
-        Occurrences more than SCHEDULE_GRACE late are skipped unless `catch_up` is set. An unchanged expression and zone
-        keep their next occurrence, so this can be called on every start. Raises InvalidInputError.
+        After an outage, the latest missed occurrence is published late, unless a newer one is due or SCHEDULE_GRACE is
+        set. With `catch_up`, all of them are. An unchanged expression and zone keep their next occurrence, so this can
+        be called on every start. Raises InvalidInputError.
         """
         from outbox_core.events.schedules import Schedule  # noqa: PLC0415 - it loads cronsim
         from outbox_core.events.scheduling import save_schedule  # noqa: PLC0415 - it loads cronsim

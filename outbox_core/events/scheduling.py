@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.check_catalogue import Check
+from outbox_core.common.limits import DEFAULT_SCHEDULE_GRACE
 from outbox_core.common.payload import stored_time
 from outbox_core.errors import InvalidInputError, OutboxError, TransientError
 from outbox_core.events.append import append_events
@@ -92,17 +92,17 @@ def _fire(
     earliest = now - runtime.limits.schedule_grace
     if at < earliest and not schedule.catch_up:
         at = schedule.after(earliest)
-        _log.warning(
-            "tenant %s: schedule %s skipped its occurrences from %s to %s, which are more than OUTBOX_SCHEDULE_GRACE "
-            "late; set catch_up to append such events",
-            schedule.tenant_id,
-            schedule.schedule_id,
-            schedule.next_at.isoformat(),
-            earliest.isoformat(timespec="seconds"),
-        )
-        first_missed = f"{schedule.event(schedule.next_at).event_id} of tenant {schedule.tenant_id}"
-        detail = f"schedule {schedule.schedule_id} has skipped an event"
-        runtime.checks.report(Check.MISSED_SCHEDULED_EVENT, schedule.schedule_id, detail, example=first_missed)
+        if at > now and runtime.limits.schedule_grace is DEFAULT_SCHEDULE_GRACE:
+            at = _latest_occurrence(schedule, now)
+        if at > schedule.next_at:
+            _log.warning(
+                "tenant %s: schedule %s skipped its occurrences from %s to %s, which are more than "
+                "OUTBOX_SCHEDULE_GRACE late; set catch_up to append such events",
+                schedule.tenant_id,
+                schedule.schedule_id,
+                schedule.next_at.isoformat(),
+                min(earliest, at - timedelta(seconds=1)).isoformat(timespec="seconds"),
+            )
     due: list[datetime] = []
     while at <= now and len(due) < _PAGE:
         due.append(at)
@@ -110,3 +110,16 @@ def _fire(
     if due:
         append_events(store.tenant(schedule.tenant_id), runtime, [schedule.event(one, repeats_until) for one in due])
     return replace(schedule, next_at=at, last_at=due[-1] if due else schedule.last_at)
+
+
+def _latest_occurrence(schedule: Schedule, now: datetime) -> datetime:
+    """Return the latest occurrence of a schedule that is due. A binary search keeps this fast after a long outage."""
+    latest = schedule.next_at
+    end = now
+    while schedule.after(latest) <= now:
+        middle = latest + (end - latest) / 2
+        if (at := schedule.after(middle)) <= now:
+            latest = at
+        else:
+            end = middle
+    return latest

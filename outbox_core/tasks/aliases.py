@@ -1,66 +1,51 @@
-"""Notice that a subscriber's pydantic model has ignored a value, because the event has it under the field's name."""
+"""Let the models of a task with `pydantic=True` read a field by its name as well as by its alias.
+
+A model that is published or returned is stored under its field names. A model that read only aliases would then give
+such a field its default.
+"""
 
 from __future__ import annotations
 
-from functools import lru_cache, wraps
+import inspect
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.check_catalogue import Check
-from outbox_core.common.checks import checks_of
+from celery.utils.annotations import annotation_issubclass, get_optional_arg
+from pydantic import BaseModel
+
 from outbox_core.tasks.internals import pydantic_cell
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
 
-def watch_aliases(task: Any, function: Callable[..., Any]) -> None:
-    """With `pydantic=True`, compare the model with its event before the task's function gets it."""
-    cell = pydantic_cell(function)
+def validate_by_name(function: Callable[..., Any]) -> None:
+    """Change the annotations from which Celery's wrapper for `pydantic=True` takes the models of the arguments.
+
+    The wrapper has no option for this. Only its own copies change, and not the annotations of the task's function.
+    """
+    cell = pydantic_cell(function, "task_signature")
     if cell is None:
         return
-    inner = cell.cell_contents
-
-    @wraps(inner)
-    def checked(*args: Any, **kwargs: Any) -> Any:
-        for value in args:
-            kind: type = type(value)
-            if _has_aliases(kind):
-                _compare(task, value)
-        return inner(*args, **kwargs)
-
-    cell.cell_contents = checked
+    signature = cell.cell_contents
+    parameters = [one.replace(annotation=_by_name(one.annotation)) for one in signature.parameters.values()]
+    cell.cell_contents = signature.replace(parameters=parameters)
+    cell = pydantic_cell(function, "type_hints")  # Celery 5.5 does not resolve annotations.
+    if cell is not None and (hints := cell.cell_contents):
+        hints.update({name: _by_name(hint) for name, hint in hints.items() if name != "return"})
 
 
-def _compare(task: Any, model: object) -> None:
-    event = next(iter(task.request.args or ()), None)
-    if not (isinstance(event, dict) and event.keys() >= {"event_id", "seq", "data"}):
-        return
-    if ignored := sorted(set(_ignored_fields(model, event))):
-        detail = f"task {task.name} ignores the event's value of {', '.join(ignored)}"
-        checks_of(task.app).fail(Check.MODEL_WITH_ALIASES, task.name, detail, example=event["event_id"])
+def _by_name(annotation: Any) -> Any:
+    """Return an annotation whose `model_validate` calls that of the given model with `by_name=True`."""
+    model = get_optional_arg(annotation) or annotation
+    if not annotation_issubclass(model, BaseModel):
+        return annotation
+    parameters = inspect.signature(model.model_validate).parameters.values()
+    if not any(one.name == "by_name" or one.kind is one.VAR_KEYWORD for one in parameters):
+        return annotation  # The model overrides the method.
 
+    class ByName(BaseModel, defer_build=True):
+        @classmethod
+        def model_validate(cls, obj: Any, **options: Any) -> Any:
+            return model.model_validate(obj, **{**options, "by_name": True})
 
-@lru_cache(maxsize=1_000)
-def _has_aliases(kind: type) -> bool:
-    """The schema includes those of nested models."""
-    return "validation_alias" in repr(getattr(kind, "__pydantic_core_schema__", None))
-
-
-def _ignored_fields(value: Any, stored: object) -> Iterator[str]:
-    """Yield the fields that have their defaults, although the stored data has values under their names."""
-    fields = getattr(type(value), "model_fields", None)
-    if fields is not None and isinstance(stored, dict):
-        keys = {field.validation_alias for field in fields.values() if isinstance(field.validation_alias, str)}
-        for name, field in fields.items():
-            alias = field.validation_alias
-            if name in value.model_fields_set:
-                key = alias if isinstance(alias, str) and alias in stored else name
-                yield from _ignored_fields(getattr(value, name), stored.get(key))
-            elif alias and name in stored and name not in keys:
-                yield f"{type(value).__name__}.{name}"
-    elif isinstance(value, dict) and isinstance(stored, dict):
-        for key, item in value.items():
-            yield from _ignored_fields(item, stored.get(str(key)))
-    elif isinstance(value, list | tuple) and isinstance(stored, list):
-        for item, stored_item in zip(value, stored, strict=False):
-            yield from _ignored_fields(item, stored_item)
+    return ByName if model is annotation else ByName | None

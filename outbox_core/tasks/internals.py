@@ -356,11 +356,11 @@ def autoretry_limit(task: Any) -> int | None:
     return limit
 
 
-def pydantic_cell(function: Callable[..., Any]) -> Any:
-    """Return the cell in which Celery's wrapper for `pydantic=True` keeps the task's function, or None."""
+def pydantic_cell(function: Callable[..., Any], name: str = "task_fun") -> Any:
+    """Return the cell in which Celery's wrapper for `pydantic=True` keeps a variable, or None if there is none."""
     wrapper: Any = getattr(function, "__func__", function)
     names = getattr(getattr(wrapper, "__code__", None), "co_freevars", ())
-    return wrapper.__closure__[names.index("task_fun")] if "task_fun" in names else None
+    return wrapper.__closure__[names.index(name)] if "task_fun" in names and name in names else None
 
 
 def protect_request_stacks() -> None:

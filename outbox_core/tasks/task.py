@@ -33,7 +33,7 @@ from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.settings import parse_task_retention
 from outbox_core.tasks import framework
-from outbox_core.tasks.aliases import watch_aliases
+from outbox_core.tasks.aliases import validate_by_name
 from outbox_core.tasks.awaiting import apply_in_thread, replies_by_message
 from outbox_core.tasks.batched import for_batches, instead_of_function, running_batch
 from outbox_core.tasks.current import current_attempt
@@ -466,7 +466,7 @@ def prepare_task(task: Any) -> None:
     """Let a claimed run surround the task's body, and make an `async def` body block while it runs as a task."""
     name = body_name(task)  # `autoretry_for` must see the coroutine's exceptions.
     function = getattr(task, name)
-    watch_aliases(task, function)
+    validate_by_name(function)
     if is_async(inspect.unwrap(function, stop=is_async)):
         if task.transactional:
             raise ConfigurationError(f"task {task.name}: a transactional task cannot be async; use `def`")

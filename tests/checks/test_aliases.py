@@ -3,7 +3,7 @@
 import pytest
 from pydantic import BaseModel, ConfigDict, Field
 
-from outbox_core import Match, OutboxWarning
+from outbox_core import Match
 from outbox_core.testing import OutboxTest
 from tests.checks.installed import installed
 
@@ -16,7 +16,7 @@ class LineByName(Line):
     model_config = ConfigDict(populate_by_name=True)
 
 
-def deliver(line_class, line, *, is_async=False, **options):
+def deliver(line_class, line, *, is_async=False):
     """Return the prices that a subscriber has seen, and its call's error."""
     seen = []
 
@@ -32,7 +32,7 @@ def deliver(line_class, line, *, is_async=False, **options):
     async def bill_async(event: Placed):
         bill(event)
 
-    with installed(None, **options) as app:
+    with installed(None) as app:
         register = app.task(name="bill", on=Match(types=["placed"]), pydantic=True, shared=False)
         register(bill_async if is_async else bill)
         with OutboxTest(app=app, bots={}) as kit:
@@ -41,20 +41,49 @@ def deliver(line_class, line, *, is_async=False, **options):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_model_with_aliases_fires(is_async):
-    with pytest.warns(OutboxWarning, match=r"Line\.unit_price.*\[model-with-aliases:bill\]"):
-        assert deliver(Line, Line(unitPrice=5), is_async=is_async) == ([0], "")
-
-
-def test_model_with_aliases_fires_before_the_function_if_strict():
-    seen, error = deliver(Line, Line(unitPrice=5), strict=True)
-    assert seen == []
-    assert "model-with-aliases:bill" in error
+def test_a_published_model_is_read_by_its_field_names(is_async):
+    assert deliver(Line, Line(unitPrice=5), is_async=is_async) == ([5], "")
 
 
 @pytest.mark.parametrize(
     ("line_class", "line", "price"),
-    [(LineByName, LineByName(unitPrice=5), 5), (Line, {"unitPrice": 5}, 5), (Line, {}, 0)],
+    [
+        (LineByName, LineByName(unitPrice=5), 5),
+        (Line, {"unitPrice": 5}, 5),
+        (Line, {"unitPrice": 5, "unit_price": 6}, 5),
+        (Line, {}, 0),
+    ],
 )
-def test_model_with_aliases_passes_if_no_value_is_ignored(line_class, line, price):
-    assert deliver(line_class, line, strict=True) == ([price], "")
+def test_an_alias_is_still_read_first(line_class, line, price):
+    assert deliver(line_class, line) == ([price], "")
+
+
+def test_the_next_task_of_a_chain_reads_a_returned_model_by_its_field_names():
+    with installed(None) as app, OutboxTest(app=app, bots={}) as kit:
+
+        @app.task(name="quote", pydantic=True, shared=False)
+        def quote() -> Line:
+            return Line(unitPrice=5)
+
+        @app.task(name="bill", bind=True, pydantic=True, shared=False)
+        def bill(_self, line: Line | None, discount: Line | None = None):
+            return [type(line).__name__, line.unit_price, discount]
+
+        result = (quote.s() | bill.s(discount=None)).delay()
+        kit.drain_and_run_all()
+        assert result.result == ["Line", 5, None]
+
+
+def test_a_model_that_overrides_model_validate_without_by_name_is_still_validated():
+    class Own(Line):
+        @classmethod
+        def model_validate(cls, obj, *, strict=None, context=None):
+            return super().model_validate(obj, strict=strict, context=context)
+
+    with installed(None) as app:
+
+        @app.task(name="bill", pydantic=True, shared=False)
+        def bill(line: Own):
+            return line.unit_price
+
+        assert bill({"unitPrice": 5}) == 5

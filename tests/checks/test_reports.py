@@ -1,15 +1,14 @@
-"""Stale overrides, missed scheduled events and observers without consumers."""
+"""Stale overrides, and observers without consumers."""
 
 from contextlib import closing
 
 import pytest
 
-from outbox_core import Limit, OutboxWarning
+from outbox_core import Limit
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.consumers import Start
 from outbox_core.lifecycle.observers import Observer
 from outbox_core.outbox import Outbox
-from outbox_core.testing import OutboxTest
 from tests.checks.installed import doctors_checks, installed
 
 OPERATOR = {"by": "operator", "why": "incident"}
@@ -69,26 +68,6 @@ def test_an_override_applies_without_a_record_of_the_code(app_settings, mongo_ha
     with installed(app_settings) as app:
         define(app, rate_limit="2/s")
         assert (app.outbox.limit("sync").setting.rate_limit, doctors_checks(app.outbox)) == ("50/s", None)
-
-
-def outage(duration, *, strict, catch_up=False):
-    """Return the number of events of a daily schedule, after an outage that begins at midnight."""
-    with installed(None, strict=strict) as app, OutboxTest(app=app, bots={}) as kit:
-        kit.outbox.schedule("test", "report", "1 0 * * *", catch_up=catch_up)
-        kit.advance(duration)
-        kit.drain_and_run_all()
-        return kit.outbox.tenant("test").log.head().last_seq
-
-
-@pytest.mark.parametrize("strict", [False, True])
-def test_missed_scheduled_event_fires(strict):
-    with pytest.warns(OutboxWarning, match=r"\[missed-scheduled-event:report\]"):
-        assert outage("7m", strict=strict) == 0
-
-
-@pytest.mark.parametrize(("duration", "catch_up"), [("5m", False), ("7m", True)])
-def test_missed_scheduled_event_passes_if_it_is_published_late(recwarn, duration, catch_up):
-    assert (outage(duration, strict=True, catch_up=catch_up), len(recwarn)) == (1, 0)
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from outbox_core import InvalidInputError
 from outbox_core.cli import outbox as command
 from outbox_core.events.scheduling import fire_schedules
+from outbox_core.settings import parse_settings
 from outbox_core.testing import OutboxTest
 from tests.harness.faults import Fault, FaultyStore, When
 
@@ -49,6 +50,35 @@ def test_missed_occurrences_even_if_the_schedule_is_set_again(caplog, catch_up, 
     assert times(test) == sorted(set(times(test)))
     assert (len(times(test)), times(test)[-1]) == (count, "11 10:00")
     assert ("skipped its occurrences from 2030-01-01T01:00" in caplog.text) != catch_up
+
+
+@pytest.mark.parametrize(
+    ("cron", "outage", "expected", "has_skipped"),
+    [
+        ("1 0 * * *", timedelta(minutes=10), ["01 00:01"], False),
+        ("1 0 * * *", 60 * HOUR, ["03 00:01"], True),
+        ("1 0 * * *", 48 * HOUR + timedelta(minutes=2), ["03 00:01"], True),
+        ("* 0-22 * * *", 3_650 * 24 * HOUR - timedelta(minutes=30), ["29 22:59"], True),
+    ],
+)
+def test_the_latest_missed_occurrence_is_published_late_unless_a_newer_is_due(
+    caplog, cron, outage, expected, has_skipped
+):
+    test = OutboxTest(bots={})
+    test.outbox.schedule("test", "s", cron)
+    test.advance(outage)
+    test.drain_and_run_all()
+    test.drain_and_run_all()
+    assert (times(test), "skipped its occurrences" in caplog.text) == (expected, has_skipped)
+
+
+def test_a_grace_that_is_set_skips_every_later_occurrence(caplog):
+    test = OutboxTest(bots={}, limits=parse_settings({"OUTBOX_SCHEDULE_GRACE": "5m"}).limits)
+    test.outbox.schedule("test", "s", "1 0 * * *")
+    test.advance("10m")
+    test.run_for("1d")
+    assert times(test) == ["02 00:01"]
+    assert "skipped its occurrences from 2030-01-01T00:01" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -157,18 +157,6 @@ EXAMPLES = {
 
         sync.map([1, 2]).delay()
     """),
-    "model-with-aliases": example("""
-        class Order(BaseModel):
-            unit_price: int = Field(default=0, alias="unitPrice")
-
-        class Placed(BaseModel):
-            data: Order
-
-        @app.task(on=Match(types=["order.placed"]), pydantic=True)
-        def bill(event: Placed): ...
-
-        outbox.publish("order.placed", Order.model_validate({"unitPrice": 5}))
-    """),
     "ordinary-call-in-transaction": example("""
         @app.task(name="crm.ping")  # It is not durable.
         def ping(): ...
@@ -321,10 +309,6 @@ EXAMPLES = {
         """,
         "deployment",
     ),
-    "missed-scheduled-event": example("""
-        outbox.schedule("acme", "daily", "0 0 * * *")
-        stop_workers_for("25h")
-    """),
     "observer-without-consumer": example(
         """
         @observer("index", start="beginning")

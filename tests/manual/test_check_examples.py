@@ -6,7 +6,6 @@ from contextvars import ContextVar
 
 import pytest
 from celery import Task
-from pydantic import BaseModel, Field
 
 from outbox_core import Batch, Match, install, observer
 from outbox_core.common.check_catalogue import Check
@@ -44,7 +43,7 @@ def doctors_text(app):
 def assert_fails(check_id, app, run_tasks, **own_names):
     """Run an example with the names that the page's introduction describes, and then the tasks that it has called."""
     reports = []
-    names = {one.__name__: one for one in (ContextVar, Task, BaseModel, Field, Batch, Match, install, observer, time)}
+    names = {one.__name__: one for one in (ContextVar, Task, Batch, Match, install, observer, time)}
     names |= {"__name__": "shop", "app": app, "outbox": app.outbox, "run_tasks": run_tasks, **own_names}
     names |= {"ship": ship, "refund": str, "save_page": str, "run_doctor": lambda: reports.append(doctors_text(app))}
     names["mail"] = app.task(mail, name="shop.mail", shared=False)
@@ -65,7 +64,7 @@ def test_each_check_has_an_example():
 @needing("kit")
 def test_an_example_fails_its_check_in_the_kit(make_shop, monkeypatch, check_id):
     shop = make_shop(strict=False)
-    names = {"stop_workers_for": shop.kit.advance}
+    names = {}
     if check_id == "result-omits-children":  # The calls and their limit are both reduced, to save time.
         monkeypatch.setattr(results, "_MAX_CHILDREN_BYTES", results._MAX_CHILDREN_BYTES // 10_000)
         names["range"] = lambda count: range(count // 10_000)

@@ -55,6 +55,8 @@ class Lease:
 class Ends(StrEnum):
     """Which runs a worker ends when it cannot renew their leases."""
 
+    ORDERED = "ordered"
+    """Only the runs that have an ordering key. This is the default, because an outage restarts every ended run."""
     LIMITED = "limited"
     """Only the runs that have a separate queue, as under a limit, or an ordering key."""
     ALL = "all"
@@ -62,7 +64,7 @@ class Ends(StrEnum):
 
     def covers(self, queue: str, ordering_key: str) -> bool:
         """Return whether the run of an effect with this stored queue and ordering key is ended."""
-        return self is Ends.ALL or bool(task_of(queue) or ordering_key)
+        return self is Ends.ALL or bool(ordering_key or (self is Ends.LIMITED and task_of(queue)))
 
 
 class LeaseStore(Protocol):

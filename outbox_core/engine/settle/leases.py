@@ -35,8 +35,10 @@ class Leases:
         self._finished_renewer = Loop("renewing the leases of finished work", self._renew_finished, on_demand=True)
         self.renewer = Loop("renewing leases", self._renew, busy_wait_s=timings.LEASE_CHECK_S, waits_for_log=False)
         self.loops = [self.renewer, self._releaser, self._finished_renewer, self.recovery.loop]
-        if runtime.limits.end_unrenewed_runs and pool.has_limits:
-            self.loops += Cutoff(store.maintenance.leases, runtime, held, pool).loops
+        self._cutoff: Cutoff | None = None
+        if runtime.limits.end_unrenewed_runs is not False and pool.has_limits:
+            self._cutoff = Cutoff(store.maintenance.leases, runtime, held, pool)
+            self.loops += self._cutoff.loops
 
     def _renew(self) -> float:
         """Renew the running jobs' leases, cancel the jobs whose claims are lost, and wake the loops that have work."""
@@ -47,6 +49,8 @@ class Leases:
             self._releaser.wake()
         if self._held.finished_to_renew():
             self._finished_renewer.wake()
+        if self._cutoff:
+            self._cutoff.watch()
         for job in self._held.renew():
             self._pool.cancel(job)
         return REST_S if self._pool.is_idle() and self._held.is_empty else timings.LEASE_CHECK_S

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from outbox_core.engine.run.loop import IDLE, Loop
 from outbox_core.engine.settle.cutoff import Cutoff
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import parse_settings
@@ -22,6 +23,7 @@ def start(worker, **fields):
 
 
 def cutoff_of(worker, ended, **limits):
+    limits = {"end_unrenewed_runs": True, **limits}
     runtime = replace(worker.runtime, limits=replace(worker.runtime.limits, **limits))
     cutoff = Cutoff(worker.harness.store.maintenance.leases, runtime, worker.held, SimpleNamespace(cancel=ended.append))
     cutoff.record()
@@ -96,8 +98,38 @@ def test_another_workers_setting_does_not_save_an_attempt(harness):
     assert harness.row(job.effect.effect_id)["attempts"] == 1
 
 
-def test_the_setting_is_a_switch_that_is_off_by_default():
-    assert parse_settings({}).limits.end_unrenewed_runs is False
+@pytest.mark.parametrize("tenant_slots", [0, 5])
+def test_by_default_only_ordered_runs_end_and_use_no_attempt(harness, tenant_slots):
+    worker, ended = Worker(harness, "me"), []
+    cutoff = cutoff_of(worker, ended, end_unrenewed_runs=None, tenant_slots=tenant_slots)
+    jobs = [start(worker, ordering_key="bot|key"), start(worker, queue="#limit:bot"), worker.start()]
+    harness.advance(timedelta(seconds=26))
+    cutoff.step()
+    assert ended == jobs[:1]
+    harness.advance(LEASE)
+    assert harness.acme.effects.reclaim() == 3
+    assert [harness.row(job.effect.effect_id)["attempts"] for job in jobs] == [0, 1, 1]
+
+
+def test_the_loops_are_woken_only_by_a_run_that_may_have_to_be_ended(harness, monkeypatch):
+    worker, woken = Worker(harness, "me"), []
+    monkeypatch.setattr(Loop, "wake", lambda loop: woken.append(loop))  # noqa: PLW0108 - it must bind as a method
+    cutoff = Cutoff(harness.store.maintenance.leases, worker.runtime, worker.held, SimpleNamespace())
+    start(worker, queue="#limit:bot")
+    cutoff.watch()
+    assert (woken, cutoff.step()) == ([], IDLE)
+    start(worker, ordering_key="bot|key")
+    cutoff.watch()
+    assert set(woken) == set(cutoff.loops)
+    cutoff.record()
+    woken.clear()
+    cutoff.watch()
+    assert len(woken) == 1
+
+
+def test_the_setting_is_a_switch_that_is_unset_by_default():
+    assert parse_settings({}).limits.end_unrenewed_runs is None
+    assert parse_settings({"OUTBOX_END_UNRENEWED_RUNS": "off"}).limits.end_unrenewed_runs is False
     assert parse_settings({"OUTBOX_END_UNRENEWED_RUNS": "on"}).limits.end_unrenewed_runs is True
     with pytest.raises(ConfigurationError, match="OUTBOX_END_UNRENEWED_RUNS: 'soon' is neither on nor off"):
         parse_settings({"OUTBOX_END_UNRENEWED_RUNS": "soon"})
