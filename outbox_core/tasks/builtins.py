@@ -38,6 +38,7 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.ids import task_bot_id, task_key
 from outbox_core.common.limits import DONE_TTL, RUN_TTL, SHORTEST_RETENTION
+from outbox_core.common.redaction import hidden_values
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.model.chunks import Chunk, is_large, unpacked
 from outbox_core.engine.model.effect import (
@@ -92,6 +93,7 @@ from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, c
 from outbox_core.tasks.canvas.shortening import shorter_body
 from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, task_of, walk
 from outbox_core.tasks.current import current_attempt, current_inline_call
+from outbox_core.tasks.display import parameters_of
 from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.internals import publisher
 from outbox_core.tasks.no_broker import has_no_broker, ordinary_call_error
@@ -348,6 +350,7 @@ def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> 
     task = handler.task if handler else self
     call = decode_message(self.attempt.run.call.message, self.app, task.serializer)
     request = Context(call, id=task_id, task=task.name, delivery_info=self.request.delivery_info)
+    self.attempt.hidden = hidden_values(request.args or (), request.kwargs, parameters_of(call))  # For its error.
     meta: dict[str, Any] = {}
     is_taken = last_error == id_taken(task_id)
     if is_taken and not (request.chain or request.callbacks):

@@ -17,6 +17,8 @@ from kombu.exceptions import EncodeError
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import as_id, is_built_in, require_event_id, require_id
+from outbox_core.common.redaction import hidden_values, without_values
+from outbox_core.common.user_code import positional_parameters
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.stored_queues import broker_queue, large_queue, moved_queue
 from outbox_core.engine.run.running import current_tenant
@@ -270,12 +272,16 @@ class DurableBackend(FailureHooks):
         return nullcontext() if attempt is None else attempt.following()
 
     def _failed_part(self, mark: ChordMark, task_id: str, body: Any, error: BaseException) -> Part:
+        """Copy an error for a chord or a caller. It is masked now, because those do not know the task's secrets."""
         attempt = current_attempt.get()
         original = _original(error)
         finality = attempt.finality(original) if attempt else Finality.NONE
+        hidden = attempt.hidden if attempt else _hidden_in_ordinary_call(self.app)
         try:
-            exact = encode_error(self.app, serializer_of(self.app, body), original, finality)
+            exact = encode_error(self.app, serializer_of(self.app, body), original, finality, hidden)
             stored = {**self.prepare_exception(error, "json"), EXACT_ERROR: exact}
+            if hidden:
+                stored["exc_message"] = [without_values(str(argument), hidden) for argument in stored["exc_message"]]
             max_bytes = self.app.outbox.runtime.limits.max_event_bytes
             value = encode_message({"args": [stored], "kwargs": {}}, serializer_of(self.app, body), max_bytes)
         except InvalidInputError:
@@ -324,6 +330,14 @@ def _require_stored(result: Any) -> None:
     if batch := current_batch.get():
         batch.flush()
     require_committed(task_ids(_shape([result])), result.ready)
+
+
+def _hidden_in_ordinary_call(app: Any) -> list[str]:
+    """Return the values of the running ordinary task's secret arguments."""
+    task = calling_task(app)
+    if task is None:
+        return []
+    return hidden_values(task.request.args or (), task.request.kwargs, positional_parameters(task.run))
 
 
 def _original(error: BaseException) -> BaseException:

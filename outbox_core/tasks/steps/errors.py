@@ -11,14 +11,14 @@ from enum import Enum
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from outbox_core.common.redaction import is_secret
+from outbox_core.common.redaction import is_secret, without_values
 from outbox_core.engine.workflows.finality import FINALITY, Finality
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.serialization import encode_message
 from outbox_core.tasks.steps.values import decode_value
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     Node = dict[str, Any]
 
@@ -37,9 +37,11 @@ _PROPERTIES = (
 )  # fmt: skip
 
 
-def encode_error(app: Any, serializer: str, error: BaseException, finality: Finality = Finality.NONE) -> str:
-    """Encode an exception's classes, arguments, attributes and cause."""
-    return _Encoder(app, serializer).error(error, 0, {FINALITY: finality.value} if finality else None)
+def encode_error(
+    app: Any, serializer: str, error: BaseException, finality: Finality = Finality.NONE, hidden: Sequence[str] = ()
+) -> str:
+    """Encode an exception's classes, arguments, attributes and cause, with the `hidden` strings masked."""
+    return _Encoder(app, serializer, hidden).error(error, 0, {FINALITY: finality.value} if finality else None)
 
 
 def decode_error(app: Any, serializer: str, text: str) -> Exception:
@@ -131,9 +133,10 @@ class StoredPart:
 
 
 class _Encoder:
-    def __init__(self, app: Any, serializer: str) -> None:
+    def __init__(self, app: Any, serializer: str, hidden: Sequence[str]) -> None:
         self._app = app
         self._serializer = serializer
+        self._hidden = hidden
 
     def error(self, error: BaseException, depth: int, added: Mapping[str, object] | None = None) -> str:
         """`arguments` and `attributes` hold the `repr` of what is in `parts`, for earlier releases."""
@@ -143,7 +146,7 @@ class _Encoder:
             arguments = (*arguments, error.filename)
         stored: dict[str, Any] = {
             "classes": [_class_name(cls) for cls in type(error).__mro__ if issubclass(cls, Exception)],
-            "args": [_shown(argument) for argument in error.args],
+            "args": [self._shown(argument) for argument in error.args],
             "arguments": [self._or_repr(argument) for argument in arguments],
             "attributes": {name: self._or_repr(value) for name, value in attributes.items()},
         }
@@ -158,20 +161,37 @@ class _Encoder:
         return json.dumps(stored)
 
     def _encode(self, value: object, max_bytes: int = _MAX_PART_BYTES) -> str:
+        """Mask and encode a value. Raises InvalidInputError if it has a secret and is not text, so it is described."""
+        if isinstance(value, str):
+            value = without_values(value, self._hidden)
+        elif isinstance(value, bytes):
+            text = without_values(value.decode(errors="surrogateescape"), self._hidden)
+            value = text.encode(errors="surrogateescape")
+        elif self._hidden and self._has_secret(value):
+            raise InvalidInputError("the value contains a secret")
         return encode_message({"args": [value], "kwargs": {}}, self._serializer, max_bytes)
+
+    def _has_secret(self, value: object) -> bool:
+        with suppress(Exception):  # `__repr__` and `__str__` are user code.
+            text = f"{value!r} {value} {getattr(value, '__dict__', '')}"
+            return without_values(text, self._hidden) != text
+        return True
+
+    def _shown(self, value: object) -> str:
+        return without_values(value if isinstance(value, str) else repr(value), self._hidden)[:_MAX_REPR_CHARS]
 
     def _or_repr(self, value: object) -> str:
         try:
             return self._encode(value)
         except InvalidInputError:
-            return self._encode(_shown(value), 10 * _MAX_PART_BYTES)
+            return self._encode(self._shown(value), 10 * _MAX_PART_BYTES)
 
     def _bounded(self, value: object, depth: int) -> Node:
         with suppress(Exception):  # Any method of the value is user code.
             node = self._node(value, depth)
             if len(json.dumps(node)) <= _MAX_NODE_BYTES:
                 return node
-        return {"repr": _shown(value)}
+        return {"repr": self._shown(value)}
 
     def _node(self, value: Any, depth: int) -> Node:  # noqa: PLR0911 - one for each kind of value
         if isinstance(value, StoredPart):
@@ -179,9 +199,9 @@ class _Encoder:
         if encoded := self._exactly(value):
             return {"encoded": encoded}
         if isinstance(value, Enum):
-            return {"enum": _class_name(type(value)), "name": value.name, "repr": _shown(value)}
+            return {"enum": _class_name(type(value)), "name": value.name, "repr": self._shown(value)}
         if depth > _MAX_DEPTH:
-            return {"repr": _shown(value)}
+            return {"repr": self._shown(value)}
         if isinstance(value, Exception):
             return {"error": self.error(value, depth)}
         if type(value) in _COLLECTIONS.values() and len(value) <= _MAX_ITEMS:
@@ -200,7 +220,7 @@ class _Encoder:
         return ""
 
     def _object(self, value: Any, depth: int) -> Node:
-        node: Node = {"repr": _shown(value), "str": str(value)[:_MAX_REPR_CHARS]}
+        node: Node = {"repr": self._shown(value), "str": self._shown(str(value))}
         with suppress(Exception):  # `__bool__` is user code.
             node["truth"] = bool(value)
         attributes = {name: self._node(one, depth + 1) for name, one in _readable(value).items()}
@@ -296,7 +316,3 @@ def _subclasses(cls: type[_T]) -> Iterator[type[_T]]:
     for subclass in cls.__subclasses__():
         yield subclass
         yield from _subclasses(subclass)
-
-
-def _shown(value: object) -> str:
-    return (value if isinstance(value, str) else repr(value))[:_MAX_REPR_CHARS]
