@@ -37,15 +37,28 @@ def check_worker(installation: Installation, worker: Any) -> None:
 
 
 def check_other_workers(installation: Installation) -> None:
-    """Check, in one read, that no live worker is too old to run beside this one. May raise StrictModeError."""
+    """Check, in one read, that no live worker belongs to another environment, or is too old to run beside this one.
+
+    Raises ConfigurationError or StrictModeError.
+    """
     checks = installation.tasks.checks
-    if not installation.settings.uses_mongo or checks.allows(Check.UNSUPPORTED_WORKER):
+    settings = installation.settings
+    if not settings.uses_mongo:
         return
     try:
-        workers = installation.outbox.store.workers.all(without=CODE_FIELDS)
+        workers = [worker for worker in installation.outbox.store.workers.all(without=CODE_FIELDS) if worker.alive]
     except OutboxError:  # A worker also starts while MongoDB is down.
         return
-    if names := sorted(worker.name for worker in workers if worker.alive and not worker.relays_staged):
+    for other in workers:
+        if settings.url_database and other.url_database not in {"", settings.url_database}:
+            raise ConfigurationError(
+                f"this worker's OUTBOX_MONGO_URL stands for the database {settings.url_database!r}, and that of "
+                f"{other.name} for {other.url_database!r}, but both would run the tasks in {settings.mongo_db!r}, "
+                f"because the URL does not choose the database; set OUTBOX_MONGO_DB to another name for this "
+                f"worker and its senders, or to {settings.mongo_db!r} to share the work"
+            )
+    names = sorted(worker.name for worker in workers if not worker.relays_staged)
+    if names and not checks.allows(Check.UNSUPPORTED_WORKER):
         detail = f"workers of 0.4.0 or earlier are running: {', '.join(names[:_MAX_NAMES])}"
         checks.fail_definition(Check.UNSUPPORTED_WORKER, "", detail)
         checks.forget(Check.UNSUPPORTED_WORKER, "")  # They may stop before this worker does.
