@@ -154,7 +154,7 @@ def _scheme_and_port(url: str) -> tuple[str, int | None]:
 
 def _github_secret(value: object) -> object:
     if _secret_text(value) == "":
-        raise ValueError("is empty; leave it unset to accept deliveries without a signature")
+        raise ValueError("is empty; set it to the secret of the webhook, or leave it unset")
     return value
 
 
@@ -326,6 +326,7 @@ class Settings(BaseSettings):
     bots: Annotated[tuple[str, ...], NoDecode, BeforeValidator(_modules)] = ()
     hints: Annotated[bool, BeforeValidator(_switch)] = True
     github_secret: Annotated[SecretStr | None, BeforeValidator(_github_secret)] = None
+    flower_without_login: Annotated[bool, BeforeValidator(_switch)] = False
     webhook_secrets: Annotated[dict[str, tuple[SecretStr, ...]], NoDecode, BeforeValidator(_webhook_secrets)] = {}
     webhook_allow_private: Annotated[tuple[str, ...], NoDecode, BeforeValidator(_allow_private)] = ()
     webhook_proxy: Annotated[SecretStr | None, BeforeValidator(_proxy_url)] = None

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from http import HTTPStatus
+from ipaddress import ip_address
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -69,7 +70,11 @@ _COST_FACTOR = 10
 _MAX_KEPT = 100
 _MAX_JOBS = 8
 
-_LOOPBACK = frozenset({"127.0.0.1", "::1", "[::1]", "localhost"})
+_PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-Ip")
+_NEEDS_LOGIN = (
+    "The Outbox tab shows stored calls, so without a login it is open only at localhost. Set FLOWER_BASIC_AUTH. "
+    "If a proxy checks logins, or Compose publishes the port only on localhost, set OUTBOX_FLOWER_WITHOUT_LOGIN=on."
+)
 
 _TIMEOUT_S = 5
 _PROBE_S = 1
@@ -235,11 +240,24 @@ class Page(BaseHandler):
 
     @authenticated
     def prepare(self) -> None:
-        """Require a login for every request, and an operator and an XSRF token for a POST."""
+        """Require a login or a local user for every request, and an operator and an XSRF token for a POST."""
+        options = self.application.options
+        if not (options.auth or options.basic_auth or self._is_local or self.outbox.settings.flower_without_login):
+            raise HTTPError(HTTPStatus.FORBIDDEN, _NEEDS_LOGIN)
         if self.request.method == "POST":
             if not self.operator:
                 raise HTTPError(HTTPStatus.FORBIDDEN, "The Outbox tab is read-only.")
             RequestHandler.check_xsrf_cookie(self)
+
+    @property
+    def _is_local(self) -> bool:
+        """Whether the request comes from this machine, and not through a proxy on it.
+
+        The Host header matters too: a web page can point its own domain at the loopback address.
+        """
+        request = self.request
+        is_forwarded = any(name in request.headers for name in _PROXY_HEADERS)
+        return _is_loopback(request.remote_ip) and _is_loopback(request.host_name) and not is_forwarded
 
     @property
     def operator(self) -> str:
@@ -251,8 +269,7 @@ class Page(BaseHandler):
             return str(self.current_user)
         if options.basic_auth:
             return b64decode(self.request.headers["Authorization"].split()[1]).decode().partition(":")[0]
-        # The Host header matters too: a web page can point its own domain at the loopback address.
-        local = {options.address, self.request.remote_ip, self.request.host_name} <= _LOOPBACK
+        local = self._is_local and _is_loopback(options.address)
         return f"{login()} (outbox dev)".strip() if local and os.environ.get("OUTBOX_DEV_FLOWER") else ""
 
     def _variables(self) -> dict[str, Any]:
@@ -450,6 +467,13 @@ class StaticPage(Page):
         self.set_header("Content-Type", "text/css" if name.endswith(".css") else "text/javascript")
         self.set_header("Cache-Control", "private, no-cache")
         self.write((Path(__file__).with_name("static") / name).read_bytes())
+
+
+def _is_loopback(host: str | None) -> bool:
+    try:
+        return ip_address((host or "").strip("[]").removeprefix("::ffff:")).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _is_read_only(options: Any) -> bool:

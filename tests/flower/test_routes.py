@@ -16,6 +16,7 @@ from flower.app import Flower
 from flower.options import default_options
 from flower.urls import settings
 from tornado.httpserver import HTTPServer
+from tornado.httputil import HTTPServerRequest
 from tornado.netutil import bind_sockets
 from tornado.web import create_signed_value
 
@@ -206,6 +207,39 @@ def test_every_route_needs_a_login(flower, options, statuses):
     for auth in (None, ("ann", "wrong")):
         responses = [client.request(verb, f"/outbox{route}", auth=auth) for route in ROUTES for verb in ("GET", "POST")]
         assert {response.status_code for response in responses} == statuses
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [{"Host": "flower.example"}, {"Host": "127.0.0.1.example"}, {"X-Forwarded-For": "203.0.113.7"}],
+    ids=["public name", "name like an address", "proxy on this machine"],
+)
+def test_without_a_login_no_route_answers_a_request_that_is_not_local(flower, headers):
+    client = flower()
+    client.headers.update(headers)
+    responses = [client.request(verb, f"/outbox{route}") for route in ROUTES for verb in ("GET", "POST")]
+    assert {response.status_code for response in responses} == {403}
+    assert all("OUTBOX_FLOWER_WITHOUT_LOGIN=on" in response.text for response in responses)
+
+
+def test_without_a_login_a_remote_peer_cannot_claim_a_local_host(flower, monkeypatch):
+    client = flower()
+    assert [client.get("/outbox", headers={"Host": host}).status_code for host in ("localhost:1", "[::1]")] == [200] * 2
+    monkeypatch.setattr(
+        HTTPServerRequest, "remote_ip", property(lambda _: "203.0.113.7", lambda *_: None), raising=False
+    )
+    assert client.get("/outbox").status_code == 403
+
+
+def test_a_login_or_the_setting_opens_the_tab_to_any_host(app, flower, monkeypatch):
+    public = {"Host": "flower.example"}
+    assert flower(**BASIC).get("/outbox/tasks", headers=public).status_code == 200
+    monkeypatch.setenv("OUTBOX_FLOWER_WITHOUT_LOGIN", "on")
+    settings = Settings(mongo_url=app.outbox.settings.mongo_url, mongo_db=app.outbox.settings.mongo_db, hints=False)
+    opened = Celery(broker="memory://", backend="cache+memory://", set_as_current=False)
+    with closing(install(opened, settings)), serving(opened) as client:
+        assert client.get("/outbox/tasks", headers=public).status_code == 200
+        assert post(client, PAUSE, headers=public).status_code == 403
 
 
 @pytest.mark.parametrize(
