@@ -10,6 +10,7 @@ from outbox_core.common.process import renewed
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.hints import NoHints
 from outbox_core.engine.runtime import RunScope, no_scope
+from outbox_core.errors import ConfigurationError
 from outbox_core.events.api import EventMethods
 from outbox_core.events.append import append_events
 from outbox_core.lifecycle.listeners import ProcessListeners
@@ -170,14 +171,17 @@ class Outbox(
 
         return Rows(renewed(lambda: self.postgres.writer), tenant)
 
-    def ingest_github(self, tenant: Id, headers: Mapping[str, str], raw: bytes) -> Ingested | Ignored:
+    def ingest_github(
+        self, tenant: Id, headers: Mapping[str, str], raw: bytes, *, verified: bool = False
+    ) -> Ingested | Ignored:
         """Ingest a GitHub webhook delivery from its headers and unmodified body.
 
         The body is `request.get_data()` in Flask, `request.body` in Django and `await request.body()` in Starlette.
         This method blocks, so async code should call it in a thread. Both of GitHub's content types work.
 
-        Verifies the signature if OUTBOX_GITHUB_SECRET is set, and deduplicates redeliveries. Raises InvalidInputError,
-        with nothing written.
+        Verifies the signature with OUTBOX_GITHUB_SECRET, and deduplicates redeliveries. Raises InvalidInputError, with
+        nothing written. Without that secret it raises ConfigurationError, unless `verified` says that the caller has
+        authenticated the delivery. A secret that is set is always checked.
         """
         from outbox_core.sources.deliveries import Ignored
         from outbox_core.sources.github import read_delivery
@@ -185,6 +189,11 @@ class Outbox(
 
         store = self.tenant(tenant)
         secret = self.settings.github_secret
+        if secret is None and not verified:
+            raise ConfigurationError(
+                "ingest_github cannot tell that a delivery comes from GitHub; set OUTBOX_GITHUB_SECRET to the "
+                "webhook's secret, or pass verified=True if you have checked its signature yourself"
+            )
         delivery = read_delivery(headers, raw, secret=secret.get_secret_value() if secret else None)
         return delivery if isinstance(delivery, Ignored) else ingest_delivery(store, self.runtime, delivery)
 

@@ -30,7 +30,7 @@ def read_deliveries(source: Path) -> list[Delivery]:
                 location = f"{source}, {'item' if is_array else 'line'} {number}"
                 if line.strip():
                     deliveries.append(_parse(line))
-                    outbox.ingest_github("check", *deliveries[-1])
+                    outbox.ingest_github("check", *deliveries[-1], verified=True)
     except OSError as error:
         raise InvalidInputError(f"{source} cannot be read: {error.strerror}") from None
     except (KeyError, TypeError):

@@ -53,7 +53,7 @@ def receive(deliveries: Sequence[Delivery]) -> None:
     print("\n1. GitHub deliveries start tasks.")
     counts = Counter[str]()
     for delivery in deliveries:
-        result = outbox.ingest_github(GITHUB_TENANT, *delivery)
+        result = outbox.ingest_github(GITHUB_TENANT, *delivery, verified=True)  # They come from a local file.
         if isinstance(result, Ignored):
             counts["ignored"] += 1
             continue

@@ -19,7 +19,7 @@ from outbox_core.cli.options import json_option, tenant_option
 from outbox_core.cli.output import print_json, print_table
 from outbox_core.common.ids import require_id
 from outbox_core.common.terminal import Exit, say
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.append import append_events
 from outbox_core.events.model import NewEvent
 from outbox_core.sources.deliveries import Delivery
@@ -55,9 +55,12 @@ _BATCH_SIZE = 50
     help="Input format.",
 )
 @click.option("--keep-going", is_flag=True, help="Skip invalid lines and import the rest.")
+@click.option("--verified", is_flag=True, help="Trust GitHub deliveries although OUTBOX_GITHUB_SECRET is not set.")
 @json_option
 @click.pass_context
-def ingest(ctx: click.Context, *, file: Path, tenant: str, form: str, keep_going: bool, as_json: bool) -> None:
+def ingest(
+    ctx: click.Context, *, file: Path, tenant: str, form: str, keep_going: bool, verified: bool, as_json: bool
+) -> None:
     """Import events from FILE, or from standard input if FILE is `-`.
 
     The default format is GitHub webhook deliveries, one per line or as a JSON array:
@@ -75,7 +78,7 @@ def ingest(ctx: click.Context, *, file: Path, tenant: str, form: str, keep_going
 
     The whole file is validated first, and nothing is imported if any line is invalid. With --keep-going, valid lines
     are imported and the exit code is 1 if any were invalid. Duplicates are skipped. If OUTBOX_GITHUB_SECRET is set,
-    every GitHub delivery must include a body and its signature.
+    every GitHub delivery must include a body and its signature. If it is not, GitHub deliveries need --verified.
 
     \b
     JSON: {"taken": N, "known": N, "ignored": {KIND: N, ...}, "refused": N,
@@ -97,6 +100,11 @@ def ingest(ctx: click.Context, *, file: Path, tenant: str, form: str, keep_going
             if as_json:
                 _print(Counter(), checked, as_json=True)
             ctx.exit(Exit.BAD_INPUT)
+        if form != "cloudevents" and outbox.settings.github_secret is None and not verified:
+            raise ConfigurationError(
+                "nothing was imported, because the deliveries cannot be verified; set OUTBOX_GITHUB_SECRET, "
+                "or use --verified if you trust the file"
+            )
         stream.seek(0)
         counts = _import_lines(outbox, tenant, _read(outbox, form, stream), checked.deliveries, quiet=as_json)
     _print(counts, checked, as_json=as_json)

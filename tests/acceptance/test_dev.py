@@ -138,7 +138,7 @@ def test_the_stack_runs_deliveries_stops_whole_and_finds_its_data_again(tmp_path
         environment = found["environment"]
         assert cli(environment, "schema", "--check") == {"applied": [], "pending": []}
         subscribe_to_bugs(environment)
-        taken = cli(environment, "ingest", str(EXAMPLES), "--tenant", "t")
+        taken = cli(environment, "ingest", "--verified", str(EXAMPLES), "--tenant", "t")
         assert (taken["taken"], taken["known"], taken["refused"]) == (19, 1, 0)
         wait_until(lambda: delivered(environment, 7), timeout=30, what="seven launches of bugs are delivered")
         rows = cli(environment, "effects", "list", "--tenant", "t")["effects"]
@@ -177,7 +177,7 @@ def test_a_part_that_is_killed_is_started_again_and_the_work_goes_on(tmp_path: P
             psutil.Process(pid).kill()
         for name in ("mongod", "redis", "worker"):
             wait_until(lambda: f"{name} restarted\n" in dev.errors, timeout=60, what=f"{name} restarted")  # noqa: B023 - awaited here
-        cli(environment, "ingest", str(EXAMPLES), "--tenant", "t")
+        cli(environment, "ingest", "--verified", str(EXAMPLES), "--tenant", "t")
         wait_until(lambda: delivered(environment, 7), timeout=60, what="seven launches of bugs are delivered")
         dev.family = psutil.Process(dev.pid).children(recursive=True)
         dev.send(signal.SIGINT)
@@ -279,7 +279,7 @@ def test_a_second_signal_stops_at_once_and_the_next_start_waits_for_leftover_pro
         assert environment["PYTHONPATH"].split(os.pathsep)[0] == str(place)
         rule = ["--bot", "sleeper", "--type", "issues", "--var", f"file={began}"]
         cli(environment, "subscriptions", "add", "--tenant", "t", "r", *rule)
-        cli(environment, "ingest", str(EXAMPLES), "--tenant", "t")
+        cli(environment, "ingest", "--verified", str(EXAMPLES), "--tenant", "t")
         wait_until(began.exists, timeout=30, what="a bot is in hand")
         dev.send(signal.SIGTERM)
         waits = "waiting for running tasks; send Ctrl-C or SIGTERM again to stop immediately\n"

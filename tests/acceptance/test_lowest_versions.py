@@ -36,7 +36,7 @@ def test_commands_and_workers_run_on_the_lowest_versions(tmp_path, monkeypatch, 
     monkeypatch.setenv("OUTBOX_MONGO_DB", database_name)
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     run(outbox, "schema")
-    assert "imported" in run(outbox, "ingest", "--tenant", "acme", EXAMPLES)
+    assert "imported" in run(outbox, "ingest", "--verified", "--tenant", "acme", EXAMPLES)
     for command in ("stats", "audit", "dead list", "effects list", "subscriptions list", "explain event 1"):
         run(outbox, *command.split(), "--tenant", "acme")
     files = [f"tests/acceptance/test_{name}.py" for name in ("end_to_end", "broker_urls", "host_application")]

@@ -280,7 +280,7 @@ class Producer:
         body = json.dumps(delivery["payload"]).encode()
 
         def call() -> object:
-            taken = self._outbox.ingest_github(FORGE, headers, body)
+            taken = self._outbox.ingest_github(FORGE, headers, body, verified=True)
             return _NOTHING if isinstance(taken, Ignored) else taken
 
         self._until_answered(FORGE, "ingest", [event_id], call)

@@ -101,7 +101,7 @@ def test_invalid_json_on_line_17_takes_nothing_and_keep_going_takes_the_good_lin
     text = "\n".join(lines)
     refused(["ingest", "-", "--tenant", "t"], 2, "line 17: not JSON", given=text)
     assert written(database) == {}
-    code, out, err = run("ingest", "-", "--tenant", "t", "--keep-going", "--json", given=text)
+    code, out, err = run("ingest", "-", "--tenant", "t", "--verified", "--keep-going", "--json", given=text)
     assert code == 1
     counts = json.loads(out)
     assert (counts["taken"], counts["refused"]) == (19, 1)
@@ -129,6 +129,13 @@ def test_a_delivery_that_is_not_signed_with_the_secret_is_refused(
     assert written(database) == {}
     code, _, err = run("ingest", "-", "--tenant", "t", given=signed(json.dumps(issue_payload()), SECRET))
     assert (code, err) == (0, [])
+
+
+def test_without_a_secret_deliveries_are_imported_only_if_they_are_verified(database: Database[dict[str, Any]]) -> None:
+    refused(["ingest", "-", "--tenant", "t"], 2, "OUTBOX_GITHUB_SECRET", "--verified", given=line())
+    assert written(database) == {}
+    code, out, _ = run("ingest", "-", "--tenant", "t", "--verified", "--json", given=line())
+    assert (code, json.loads(out)["taken"]) == (0, 1)
 
 
 @pytest.mark.parametrize(
@@ -221,12 +228,12 @@ def test_a_wrong_setting_is_refused_by_its_name(
     monkeypatch: pytest.MonkeyPatch, command: str, name: str, value: str, said: str
 ) -> None:
     monkeypatch.setenv(name, value)
-    words = {"stats": ["stats", "--tenant", "t"], "ingest": ["ingest", "-", "--tenant", "t"]}[command]
+    words = {"stats": ["stats", "--tenant", "t"], "ingest": ["ingest", "-", "--verified", "--tenant", "t"]}[command]
     refused(words, 2, said, given=line())
 
 
 @pytest.mark.parametrize(
-    "words", [["schema"], ["stats", "--tenant", "t"], ["ingest", "-", "--tenant", "t"]], ids=" ".join
+    "words", [["schema"], ["stats", "--tenant", "t"], ["ingest", "-", "--verified", "--tenant", "t"]], ids=" ".join
 )
 def test_an_unreachable_server_is_reported_within_the_operation_time_out(
     monkeypatch: pytest.MonkeyPatch, words: list[str]

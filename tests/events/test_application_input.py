@@ -152,7 +152,7 @@ def deliver(outbox, action, second, labels):
         action, at=f"2026-01-01T00:00:0{second}Z", labels=[{"name": name} for name in labels], label={"name": "bug"}
     )
     headers = {"X-GitHub-Event": "issues", "X-GitHub-Delivery": f"{action}-{second}"}
-    outbox.ingest_github("acme", headers, json.dumps(payload).encode())
+    outbox.ingest_github("acme", headers, json.dumps(payload).encode(), verified=True)
     work(outbox)
     return outbox.boards("acme").card("gh.issue.7001").labels
 
@@ -199,7 +199,7 @@ def test_a_huge_array_of_empty_objects_is_refused_within_a_gigabyte(tmp_path, fo
     file = tmp_path / "huge.json"
     file.write_bytes(b"[" * depth + b"{}," * 20 * 2**20 + b"{}" + b"]" * depth)
     main = "import resource as r, outbox_core.cli as cli; r.setrlimit(r.RLIMIT_AS, (10**9, 10**9)); cli.main()"
-    command = [sys.executable, "-c", main, "ingest", "--tenant", "acme", "--format", form, file]
+    command = [sys.executable, "-c", main, "ingest", "--verified", "--tenant", "acme", "--format", form, file]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (result.returncode, message in result.stderr) == (2, True), result.stderr
 
@@ -273,7 +273,7 @@ def test_the_update_command_changes_only_the_given_fields(named_outbox):
 def test_user_text_prints_as_plain_text(named_outbox, command, option):
     text = ":smile: [red]x \x1b]0;t\x07\x9b2J\u202e"
     payload = json.dumps(issue_payload(text, title=text)).encode()
-    named_outbox.ingest_github("acme", {"X-GitHub-Event": "issues", "X-GitHub-Delivery": "d"}, payload)
+    named_outbox.ingest_github("acme", {"X-GitHub-Event": "issues", "X-GitHub-Delivery": "d"}, payload, verified=True)
     output = CliRunner().invoke(cli, f"{command} --tenant acme {option}", color=True).output
     assert r":smile: [red]x \u001b]0;t\u0007\u009b2J\u202e" in output
     assert output.replace("\n", "").isprintable()

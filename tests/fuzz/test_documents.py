@@ -222,7 +222,9 @@ class World:
             lambda: self.outbox.audit(ACME),
             lambda: self.outbox.repair(ACME, by="ann", why="damaged"),
             lambda: store.log.get(["first", "third"]),
-            lambda: self.outbox.ingest_github(ACME, {"X-GitHub-Event": "ping", "X-GitHub-Delivery": "d"}, b"{}"),
+            lambda: self.outbox.ingest_github(
+                ACME, {"X-GitHub-Event": "ping", "X-GitHub-Delivery": "d"}, b"{}", verified=True
+            ),
         ]
         for call in calls:
             with self.told():

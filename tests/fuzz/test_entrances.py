@@ -53,7 +53,7 @@ def github_requests(draw: st.DrawFn, *, signed: bool) -> tuple[dict[str, Any], b
 
 
 def github(request: tuple[dict[str, Any], bytes]) -> Callable[[Outbox], object]:
-    return lambda outbox: outbox.ingest_github("acme", *request)
+    return lambda outbox: outbox.ingest_github("acme", *request, verified=True)
 
 
 CLOUDEVENT = {
