@@ -1,8 +1,10 @@
-"""Notice that beat sends an entry which this worker also fires."""
+"""Keep the calls that beat sends from being dropped, and notice those of an entry which this worker also fires."""
 
 from __future__ import annotations
 
 import json
+import logging
+from copy import copy
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
@@ -10,7 +12,26 @@ from outbox_core.common.checks import checks_of
 from outbox_core.tasks.periodic.entries import entry_key, entry_name
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
+
+_logger = logging.getLogger("tasks.beat")
+
+
+def send_occurrence(
+    app: Any, original: Callable[..., Any], entry: Any, producer: Any = None, *args: Any, **options: Any
+) -> Any:
+    """Send a due entry in beat, and send it again with a new id if an earlier occurrence has its `task_id`.
+
+    Celery runs every occurrence of such an entry, whereas a stored call makes the next ones duplicates.
+    """
+    result = original(entry, producer, *args, **options)
+    is_dropped = (entry.options or {}).get("task_id") and getattr(result, "duplicate", False)
+    if not is_dropped or checks_of(app).allows(Check.REUSED_ID, entry.task):
+        return result
+    _logger.warning("the task_id of the entry %s is in use, so this call and its result get a new id", entry.name)
+    renewed = copy(entry)
+    renewed.options = {name: value for name, value in entry.options.items() if name != "task_id"}
+    return original(renewed, producer, advance=False)
 
 
 def is_from_beat(fields: Mapping[str, Any]) -> bool:

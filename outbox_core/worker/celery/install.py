@@ -10,6 +10,7 @@ import secrets
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from functools import cached_property, partial
 from importlib import import_module
+from operator import call
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -193,6 +194,7 @@ class Installation:
             signals.beat_init.receivers.insert(0, signals.beat_init.receivers.pop())
         self.connect(signals.beat_init, self._schedule_ticks)
         self.connect(signals.beat_init, self._bound_sending)
+        self.connect(signals.beat_init, self._renew_ids)
         self.connect(signals.beat_init, self._leave_entries)
         _connect(signals.worker_ready, self._on_ready)
         _connect(signals.worker_process_shutdown, self._flush)
@@ -460,6 +462,14 @@ class Installation:
             from outbox_core.worker.celery.beat_sending import BeatSending
 
             BeatSending(self.app, broker).start(beat.scheduler)
+
+    def _renew_ids(self, beat: Any) -> None:
+        """Make beat send every occurrence of an entry that has a `task_id`."""
+        if beat.app is self.app:
+            from outbox_core.worker.celery.beat_calls import send_occurrence
+            from outbox_core.worker.celery.internals.beat import wrap_sending
+
+            wrap_sending(beat.scheduler, call, partial(send_occurrence, self.app))
 
     def _leave_entries(self, beat: Any) -> None:
         """Make beat leave the durable entries of `beat_schedule` to the workers."""
