@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.system import retry_transient
 from outbox_core.common.wait_budget import wait_budget
-from outbox_core.errors import DefinitiveError, OutboxError, TransientError
+from outbox_core.errors import ConfigurationError, DefinitiveError, OutboxError, TransientError
 from outbox_core.tasks.sending.publish_errors import failing_as_publish
 from outbox_core.tasks.sql.relay import set_aside, store_rows
 from outbox_core.tasks.sql.rows import SqlRow, describe_row
@@ -36,7 +36,7 @@ class PendingRows:
         self._called_at = time.monotonic()
 
     def __call__(self) -> None:
-        """Store the rows, unless this has run before. Raises TransientError if MongoDB is unavailable."""
+        """Store the rows, unless this has run before. Raises TransientError or ConfigurationError."""
         now = time.monotonic()
         age = timedelta(seconds=now - self._called_at)
         rows = [SqlRow(0, payload, age, now) for payload in self.payloads]
@@ -56,7 +56,7 @@ class PendingRows:
     def _store_one(self, row: SqlRow) -> None:
         try:
             self._store_or_set_aside(row)
-        except TransientError:
+        except (TransientError, ConfigurationError):  # The later rows would fail too.
             _log.exception(
                 "the transaction has committed, but %s may be lost, with its later calls, signals and events",
                 describe_row(row.payload),
