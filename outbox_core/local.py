@@ -232,6 +232,7 @@ class LocalOutbox(Outbox):
             writer=self._entropy.token(),
             meters=meters,
             tasks=self.tasks,
+            checks_without_app=self.checks_without_app,
         )
         return ProcessResources(store, runtime, meters, lambda: None)
 

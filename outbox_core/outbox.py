@@ -28,7 +28,7 @@ from outbox_core.tasks.steps.signalling import SignalMethods
 from outbox_core.worker.api import WorkerMethods
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from outbox_core.boards.api import Boards
@@ -69,7 +69,7 @@ class Outbox(
     """
 
     @classmethod
-    def from_settings(
+    def from_settings(  # noqa: PLR0913 - keyword options
         cls,
         settings: Settings | None = None,
         *,
@@ -79,12 +79,14 @@ class Outbox(
         notice: Callable[[LifecycleEvent], object] | None = None,
         sink: Callable[[PollReport], object] | None = None,
         scope: RunScope = no_scope,
+        allow: str | Iterable[str] = (),
     ) -> Self:
         """Create an outbox from `settings`, or from the environment. Raises ConfigurationError for invalid settings.
 
         Workers find new work themselves. `hints` is an object of your own that is also told about it, and `offers` is
         told about the work that ticks find; it defaults to `hints`. `stopping` returns whether the process is shutting
         down. `scope(name, run_id)` returns a context manager that wraps each call of a bot, projector or observer.
+        `allow` holds the ids of checks to exempt, as for `install`.
 
         `notice` is called at most once for each deletion and restore that this process commits, and `sink` with the
         report of each consumer poll. Both are best effort, and are awaited for at most AUDIT_BOUND.
@@ -92,7 +94,7 @@ class Outbox(
         resolved = settings or load_settings()
         listeners = ProcessListeners(resolved.limits.audit_bound, notice=notice, sink=sink)
         is_stopping = stopping or (lambda: False)
-        return cls(
+        outbox = cls(
             resolved,
             hints=hints or NoHints(),
             offers=offers or hints or NoHints(),
@@ -100,6 +102,8 @@ class Outbox(
             outlets=listeners,
             scope=scope,
         )
+        outbox.checks_without_app.configure(strict=False, allow=allow)
+        return outbox
 
     @staticmethod
     def local(

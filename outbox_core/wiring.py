@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.base import OutboxBase
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import Checks
 from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import register_secrets
 from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntropy, writer_id
@@ -124,6 +125,8 @@ class Wiring(OutboxBase):
         self._waiting_rows = WaitingRows()
         self._scope = scope
         self.tasks: Tasks = tasks or {}
+        self.checks_without_app = Checks()
+        """The response to failed checks, unless `tasks` are those of a Celery app."""
         self._substitute: Wiring | None = None
         self._schema_ready: set[type] = set()
         self._placement = ConsumerLocation(self._postgres_holds_consumers)
@@ -490,6 +493,7 @@ class Wiring(OutboxBase):
             stopping=self._stopping,
             scope=self._scope,
             tasks=self.tasks,
+            checks_without_app=self.checks_without_app,
         )
         return ProcessResources(store, runtime, meters, disconnect, postgres, finder, card_listener)
 

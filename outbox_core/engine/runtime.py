@@ -121,7 +121,7 @@ class EngineRuntime:
 
     @property
     def checks(self) -> Checks:
-        """How this process's Celery app responds to failed checks. Without an app, they only warn."""
+        """How this process's Celery app responds to failed checks, or else its outbox."""
         return getattr(self.tasks, "checks", self.checks_without_app)
 
     @property

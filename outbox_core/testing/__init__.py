@@ -41,7 +41,7 @@ from outbox_core.testing.upcoming import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Sequence
+    from collections.abc import Container, Iterable, Iterator, Sequence
 
     from outbox_core.common.limits import Limits
     from outbox_core.events.append import Appended
@@ -79,7 +79,7 @@ class OutboxTest:
     A call in a SQL transaction is written to PostgreSQL, and reaches the kit if that transaction commits. So does
     a call with a PyMongo session, which stays in memory. `lifespan` replaces that of `install` in the block.
 
-    `tenant` is the tenant of the kit's own `publish` and `subscribe`.
+    `tenant` is the tenant of the kit's own `publish` and `subscribe`. Without an app, `allow` exempts checks.
 
     The kit's clock begins at `start`. In the block, `datetime.now()` and `time.time()` show that clock, which needs the
     extra `testing`. They do not with `real_clock=False`, or if the test already controls the time with freezegun or
@@ -97,7 +97,10 @@ class OutboxTest:
         app: Any = None,  # noqa: ANN401 - a Celery app
         lifespan: Factory | None = None,
         real_clock: bool | None = None,
+        allow: str | Iterable[str] = (),
     ) -> None:
+        if app is not None and allow:
+            raise ConfigurationError("OutboxTest: with app=, pass allow= to install() instead")
         if app is None and lifespan is not None:
             raise ConfigurationError("OutboxTest: lifespan= needs app=")
         if app is not None and not hasattr(app, "outbox"):
@@ -122,6 +125,7 @@ class OutboxTest:
             at_once=False,
             tasks=None if app is None else app.outbox.tasks,
         )
+        self.outbox.checks_without_app.configure(strict=False, allow=allow)
         self._sql = KitCalls(self.outbox, None if app is None else app.outbox)
         self.outbox.test_calls = self._sql
         self.outbox.before_draining = self._declare
