@@ -48,48 +48,47 @@ class Received(NamedTuple):
 
 def store_received(app: Any, messages: Sequence[Received]) -> list[str]:
     """Store messages in order. Returns for each why it cannot be stored, or "". Raises TransientError."""
-    calls = []
-    problems = []
-    for message in messages:
+    calls: dict[int, NewTask] = {}
+    problems = [""] * len(messages)
+    for position, message in enumerate(messages):
         try:
             with assigned(is_too_late, True):
-                calls.append(_call(app, message))
-            problems.append("")
+                calls[position] = _call(app, message)
         except Exception as error:  # noqa: BLE001 - decoders are user code
             _logger.warning("the message for task %s cannot be stored: %s", message.task_id, redact_text(repr(error)))
-            problems.append(f"storing it raised {type(error).__name__}")
+            problems[position] = f"storing it raised {type(error).__name__}"
     if not calls:
         return problems
     outbox = app.outbox
-    write = partial(enqueue_relayed, outbox.store, outbox.runtime, calls)
+    write = partial(enqueue_relayed, outbox.store, outbox.runtime, list(calls.values()))
     tenant = outbox.tenant(DEFAULT_TENANT)
     duplicates = retry_transaction(tenant, outbox.runtime, write).duplicates
     keys = [task_key(DEFAULT_TENANT, task_id) for task_id in duplicates]
     stored = {task.task_id: task for task in tenant.effects.stored(keys).values()} if keys else {}
-    in_other_canvas = {call.task_id for call in calls if _is_in_other_canvas(call, stored.get(call.task_id))}
-    for call in calls:
+    for position, call in calls.items():
         if call.task_id in stored:
-            _check_duplicate(app, call, stored[call.task_id], is_dropped=call.task_id not in in_other_canvas)
-    for task_id in duplicates - in_other_canvas:
+            problems[position] = _reason_to_run(app, call, stored[call.task_id])
+    for task_id in duplicates - {call.task_id for position, call in calls.items() if problems[position]}:
         _logger.warning("the message for task %s is ignored, because a call with its id is stored already", task_id)
-    return [
-        "a call in another canvas has its id" if message.task_id in in_other_canvas else problem
-        for message, problem in zip(messages, problems, strict=True)
-    ]
+    return problems
 
 
-def _is_in_other_canvas(call: NewTask, stored: StoredEffect | None) -> bool:
+def _is_in_other_canvas(call: NewTask, stored: StoredEffect) -> bool:
     """Return whether a chain or group would wait for ever for a duplicate. A redelivered one has its place."""
     place = call.place
-    return bool(stored and place and (place.group or place.later) and stored.related != place.fields()["related"])
+    return bool(place and (place.group or place.later) and stored.related != place.fields()["related"])
 
 
-def _check_duplicate(app: Any, call: NewTask, stored: StoredEffect, *, is_dropped: bool) -> None:
-    """Report a message that is not a repetition of the stored call with its id."""
-    if not is_dropped and stored.name == call.bot_id:
-        return
-    if reused := compare_duplicate(app.outbox.store, checks_of(app), call, stored, app.outbox.tasks.decode):
-        reused.report(checks_of(app))
+def _reason_to_run(app: Any, call: NewTask, stored: StoredEffect) -> str:
+    """Return why a message with a stored call's id is no repetition of that call, or "" if it is dropped.
+
+    Its sender cannot be given an error, so such a message runs as it would in plain Celery.
+    """
+    if _is_in_other_canvas(call, stored):
+        return "a call in another canvas has its id"
+    checks = checks_of(app)
+    reused = compare_duplicate(app.outbox.store, checks, call, stored, app.outbox.tasks.decode)
+    return "a call of another task or Django schema has its id" if reused and reused.is_refused(checks) else ""
 
 
 def _call(app: Any, message: Received) -> NewTask:
