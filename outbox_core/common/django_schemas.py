@@ -38,6 +38,11 @@ def schema_headers() -> dict[str, str]:
     return {SCHEMA_HEADER: schema} if schema else {}
 
 
+def have_other_schemas(headers: Mapping[str, Any], other_headers: Mapping[str, Any]) -> bool:
+    """Return whether two calls or events both name a schema, and not the same one."""
+    return len({headers.get(SCHEMA_HEADER), other_headers.get(SCHEMA_HEADER)} - {None}) > 1
+
+
 @contextmanager
 def proxy_of(connection: Any) -> Iterator[Any]:
     """Yield a coroutine's view of a connection. After the block, it stands for a new one in the same schema."""

@@ -23,6 +23,8 @@ class ReusedId(NamedTuple):
     reused_id: str
     name: str
     first_name: str
+    is_in_other_schema: bool = False
+    """Whether the first one belongs to another schema of django-tenants, and so to another customer."""
 
     def fail(self, checks: Checks) -> None:
         """Raise StrictModeError, unless it is allowed. Inside `failing_last`, that happens when the block ends."""
@@ -41,7 +43,10 @@ class ReusedId(NamedTuple):
 
     @property
     def _detail(self) -> str:
-        return f"The {self.kind} {self.name!r} has the {self.kind}_id of {self.first_name!r}"
+        detail = f"The {self.kind} {self.name!r} has the {self.kind}_id of {self.first_name!r}"
+        if self.is_in_other_schema:
+            detail += " in another Django schema (pass tenant=, or put the schema in the id)"
+        return detail
 
 
 @contextmanager

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.django_schemas import have_other_schemas
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.errors import OutboxError
 from outbox_core.events.model import Event, NewEvent
@@ -70,7 +71,7 @@ def check_reused(store: TenantStore, checks: Checks, events: Sequence[NewEvent],
 def reused_event_ids(
     store: TenantStore, checks: Checks, events: Sequence[NewEvent], stored_ids: Collection[str]
 ) -> dict[int, ReusedId]:
-    """Return, by position, the duplicates of events of another name, and report those that differ in other ways.
+    """Return, by position, the duplicates of events of another name or schema, and report other differences.
 
     `stored_ids` were in the log already. Never raises a store error.
     """
@@ -84,8 +85,9 @@ def reused_event_ids(
         first = originals.setdefault(event.event_id, event)
         if not isinstance(first, Event | NewEvent) or (isinstance(first, Event) and first.erased):
             continue
-        if _name(first) != _name(event):
-            reused[position] = ReusedId("event", event.event_id, _name(event), _name(first))
+        is_in_other_schema = have_other_schemas(first.trace, event.trace)
+        if is_in_other_schema or _name(first) != _name(event):
+            reused[position] = ReusedId("event", event.event_id, _name(event), _name(first), is_in_other_schema)
         elif (first.attributes, first.data) != (event.attributes, event.data):
             _log.warning(
                 "tenant %s: event_id %r was reused with different content, which was not stored; "

@@ -8,7 +8,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.events.transaction import OutboxTransaction
-from outbox_core.tasks.sending.same_arguments import has_first_arguments, has_other_arguments
+from outbox_core.tasks.sending.same_arguments import has_first_arguments, has_other_arguments, has_other_schema
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,12 +40,14 @@ def reused_task_ids(
 def compare_duplicate(
     store: Store, checks: Checks, call: NewTask, stored: StoredEffect, decode: Decode | None
 ) -> ReusedId | None:
-    """Return the reused id if a dropped call is for another task than the stored one. Report other arguments."""
+    """Return the reused id if a dropped call and the stored one differ in task or schema. Report other arguments."""
     if stored.is_replacement or is_built_in(stored.name):  # It has taken over the id from an unknown call.
         return None
     if stored.name != call.bot_id:
         return ReusedId("task", call.task_id, call.bot_id, stored.name)
     name = call.bot_id
+    if has_other_schema(call, stored.message):
+        return ReusedId("task", call.task_id, name, name, is_in_other_schema=True)
     is_compared = has_first_arguments(stored) and not checks.allows(Check.DUPLICATE_DIFFERS, name)
     if is_compared and has_other_arguments(store, call, stored.message, decode):
         detail = f"task {name}: a call has the task_id of one with other arguments"

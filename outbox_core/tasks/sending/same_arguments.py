@@ -6,7 +6,8 @@ import json
 import pickle
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.engine.model.call_messages import ENCODED
+from outbox_core.common.django_schemas import SCHEMA_HEADER, have_other_schemas
+from outbox_core.engine.model.call_messages import ENCODED, read_message
 from outbox_core.engine.model.chunks import chunk_ids, is_large, joined
 from outbox_core.engine.model.states import REPLAY, RERUN
 from outbox_core.tasks.display import PARAMETERS
@@ -49,6 +50,11 @@ def has_other_arguments(store: Store, call: NewTask, first_message: str, decode:
         return not _is_same(new, first)
     except Exception:  # noqa: BLE001 - a chunk may be unreadable, and decoders and comparisons are user code
         return False
+
+
+def has_other_schema(call: NewTask, first_message: str) -> bool:
+    """Return whether a call certainly belongs to another Django schema than the one in a message."""
+    return SCHEMA_HEADER in call.message and have_other_schemas(read_message(call.message), read_message(first_message))
 
 
 def has_other_value(text: str, first_text: str) -> bool:

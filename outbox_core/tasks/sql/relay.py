@@ -38,7 +38,7 @@ from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
 from outbox_core.tasks.sending.older_workers import check_tagged_calls
 from outbox_core.tasks.sending.reused import reused_task_ids
-from outbox_core.tasks.sending.same_arguments import has_other_arguments
+from outbox_core.tasks.sending.same_arguments import has_other_arguments, has_other_schema
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.holding import Hold, LockLostError
 from outbox_core.tasks.sql.merged import copying_results
@@ -325,7 +325,9 @@ def _transactions(store: Store, contents: Sequence[Content]) -> Iterator[list[Co
 
 
 def _repeats(store: Store, call: NewTask, first: NewTask | None) -> bool:
-    return first is not None and first.bot_id == call.bot_id and not has_other_arguments(store, call, first.message)
+    if first is None or first.bot_id != call.bot_id:
+        return False
+    return not (has_other_arguments(store, call, first.message) or has_other_schema(call, first.message))
 
 
 def _write(
