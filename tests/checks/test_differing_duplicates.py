@@ -109,12 +109,10 @@ def test_duplicate_differs_passes_for_a_redelivery_after_the_stored_arguments_ha
     assert not recwarn.list
 
 
-def test_reused_id_fires_for_a_message(shop):
+def test_a_message_with_the_id_of_another_task_is_left_to_celery(shop):
     shop.task(concurrency=1)
     shop.task("refund").apply_async(("b",), task_id="order-17")
-    with pytest.warns(OutboxWarning) as caught:
-        receive(shop, message("a"))
-    assert [str(one.message).rpartition(" ")[2] for one in caught] == ["[reused-id:shop.book]"]
+    assert store_received(shop.app, [message("a")]) == ["a call of another task or Django schema has its id"]
 
 
 ROUTES = ["direct", "batch", "group", "transaction", "session"]
