@@ -117,6 +117,15 @@ class Check(Enum):
         "A search or a cancellation by tag can miss the call.",
         "Pass `tags` to that call or signature. In a thread, you can instead use `contextvars.copy_context().run`.",
     )
+    TENANT_NOT_INHERITED = (
+        "tenant-not-inherited",
+        Response.CALL_RAISES,
+        (
+            "It would belong to the tenant `default`, where an event misses its tenant's subscriptions, and a call is "
+            "taken for that of another tenant with the same id or unique key."
+        ),
+        "Start the thread's function with `contextvars.copy_context().run`, or pass `tenant=`.",
+    )
     THREAD_OUTLIVES_RUN = (
         "thread-outlives-run",
         Response.REPORTED,

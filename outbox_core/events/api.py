@@ -29,6 +29,7 @@ from outbox_core.events.unjoined import check_no_transaction
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sql.rows import is_sql_session
 from outbox_core.tasks.steps.outside import check_outside_step, should_send
+from outbox_core.tasks.threads import active_runs, check_thread_tenant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -78,6 +79,8 @@ class EventMethods(TaskMethods):
         tenant_id = require_id(current_tenant.get() if tenant is None else as_id(tenant), "tenant")
         event = event_of_fields(runtime.entropy, {**fields, "type": type, "data": data}, "publish")
         check_event(event, runtime.limits)
+        if tenant is None and active_runs and current_tenant.get(None) is None:
+            check_thread_tenant(runtime.checks, type, f"The event {type!r} is published")
         if not should_send(f"the event {type!r}", has_id=fields.get("event_id") is not None):
             return event.event_id
         with runtime.spans.append(tenant_id, [event]) as carrier:

@@ -6,18 +6,22 @@ import threading
 from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from celery import current_task
-
 from outbox_core.common.background import OutboxThread
+from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.cancellation import current_check
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from outbox_core.common.checks import Checks
+
 _T = TypeVar("_T")
 
-_runs: dict[int, tuple[Any, Context]] = {}
+active_runs: dict[int, tuple[Any, Context]] = {}
+"""The task and the context of each run that is in progress in this process."""
 
 
 def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
@@ -25,23 +29,36 @@ def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
     if current_check.get() is None:
         return body()
     run = (task, copy_context())
-    _runs[id(run)] = run
+    active_runs[id(run)] = run
     try:
         return body()
     finally:
-        del _runs[id(run)]
+        del active_runs[id(run)]
 
 
 def runs_beside_thread() -> list[Context]:
     """Return the contexts of the runs that may have started this thread, or none if it has its own run."""
     thread = threading.current_thread()
-    if not _runs or _has_run() or isinstance(thread, OutboxThread) or thread is threading.main_thread():
+    runs = list(active_runs.values())
+    if not runs or _has_run(runs[0][0]) or isinstance(thread, OutboxThread) or thread is threading.main_thread():
         return []
-    return [context.copy() for _task, context in list(_runs.values())]
+    return [context.copy() for _task, context in runs]
 
 
-def _has_run() -> bool:
-    return current_check.get() is not None or bool(current_task)
+def check_thread_tenant(checks: Checks, name: str, what: str) -> None:
+    """Fail a check if a thread of a named tenant's task sends work that belongs in that tenant to the default one.
+
+    The thread does not get the run's tenant, because it can outlive the run and then meet that of another tenant. A
+    daemon thread is taken to be the application's own, such as one that sends a heartbeat. Call this only if
+    `current_tenant` is not set.
+    """
+    tenants = {run.run(current_tenant.get) for run in runs_beside_thread()}
+    if tenants and DEFAULT_TENANT not in tenants and not threading.current_thread().daemon:
+        checks.fail(Check.TENANT_NOT_INHERITED, name, f"{what} in a thread that lacks the tenant of the running task")
+
+
+def _has_run(any_task: Any) -> bool:
+    return current_check.get() is not None or any_task.app.current_task is not None
 
 
 def value_in_run(task: Any, variable: ContextVar[_T], name: str) -> _T:
@@ -51,9 +68,9 @@ def value_in_run(task: Any, variable: ContextVar[_T], name: str) -> _T:
 
 def read_in_run(task: Any, read: Callable[[], _T], name: str) -> _T:
     """Like `value_in_run`, for a function that reads variables and returns a hashable value."""
-    if _has_run():
+    if _has_run(task):
         return read()
-    values = {context.copy().run(read) for owner, context in list(_runs.values()) if owner is task}
+    values = {context.copy().run(read) for owner, context in list(active_runs.values()) if owner is task}
     if len(values) > 1:
         raise ConfigurationError(
             f"task {task.name}: `self.{name}` cannot tell which run has started this thread; "

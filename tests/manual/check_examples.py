@@ -235,6 +235,16 @@ EXAMPLES = {
 
         export.apply_async([42], tags={"user": 42})
     """),
+    "tenant-not-inherited": example("""
+        from concurrent.futures import ThreadPoolExecutor
+
+        @app.task
+        def export(user_id):
+            with ThreadPoolExecutor() as pool:
+                pool.submit(outbox.publish, "export.done", subject=user_id).result()
+
+        export.apply_async([42], tenant="acme")
+    """),
     "thread-outlives-run": example(
         """
         @app.task
