@@ -72,7 +72,7 @@ def test_doctor_treats_the_warnings_of_checks_as_errors_with_strict(app_settings
     with installed(app_settings) as app:
         with pytest.warns(OutboxWarning, match="unknown-option:work"):
             app.task(name="work", shared=False, lazy=False, concurency=1)(work)
-        install(app, strict=strict)
+        app.outbox.runtime.checks.configure(strict=strict, allow=())
         assert doctors_checks(app.outbox).status == status
         install(app, allow=["unknown-option:work"])
         assert doctors_checks(app.outbox) is None

@@ -7,15 +7,17 @@ pytestmark = pytest.mark.promise("T29")
 AUDIT = "DATABASES['audit'] = {'ENGINE': 'django.db.backends.sqlite3', 'NAME': ':memory:'}"
 PRELUDE = """
 import asyncio
+import warnings
 from contextlib import contextmanager, suppress
 from functools import partial
 from asgiref.sync import async_to_sync, sync_to_async
 from celery import current_app
 from django.db import transaction
-from outbox_core import StrictModeError, install
+from outbox_core import OutboxWarning, StrictModeError, install
 
 app = current_app._get_current_object()
-outbox = install(app, durable="checked.*", strict=True)
+outbox = install(app, durable="checked.*")
+warnings.simplefilter("error", OutboxWarning)
 
 @app.task(name="checked.work")
 def work(name): ...
@@ -25,12 +27,19 @@ def ping(): ...
 
 @contextmanager
 def refused(entry):
+    install(app, strict=True)
     try:
         yield
     except StrictModeError as error:
         assert str(error).endswith(f"[{entry}]"), error
     else:
         raise AssertionError(f"not refused: {entry}")
+
+@contextmanager
+def reported(entry):
+    with warnings.catch_warnings(record=True, action="always", category=OutboxWarning) as caught:
+        yield
+    assert [str(one.message).rpartition(" ")[2] for one in caught] == [f"[{entry}]"], caught
 """
 DEFERRING = """
 class AfterCommit(app.Task):
@@ -55,7 +64,7 @@ def _folder(shop, tmp_path):
     shop.folder = tmp_path
 
 
-def test_call_outside_transaction_fires(shop):
+def test_call_outside_transaction_fires_with_strict(shop):
     statements = """
 entry = "call-outside-transaction:checked.work"
 with refused(entry), transaction.atomic("audit"):
@@ -123,7 +132,19 @@ with suppress(PermissionError), transaction.atomic():
     assert stored_calls(shop, statements) == 1
 
 
-def test_call_deferred_to_commit_fires(shop):
+def test_without_strict_the_calls_are_reported_and_made_as_written(shop):
+    statements = """
+AfterCommit.defers = True
+with reported("call-deferred-to-commit:checked.deferred"), transaction.atomic():
+    deferred.delay("after the commit")
+with reported("call-outside-transaction:checked.work"), transaction.atomic("audit"):
+    work.delay("kept")
+    transaction.set_rollback(True, "audit")
+"""
+    assert stored_calls(shop, DEFERRING + statements) == 2
+
+
+def test_call_deferred_to_commit_fires_with_strict(shop):
     statements = """
 AfterCommit.defers = True
 with refused("call-deferred-to-commit:checked.deferred"), transaction.atomic():
