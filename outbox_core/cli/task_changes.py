@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 _HELP = {
     TaskAction.RETRY: "Run failed tasks again.\n\nThey get a fresh set of retries, and keep their finished steps. "
-    "Under `strict`, a task that has finished steps after its error is refused until --despite names them.",
+    "A task that has finished steps after its error is refused until --despite names them.",
     TaskAction.RUN: "Run scheduled and retrying tasks now.\n\nThey still wait for a pause, a limit or an ordering key. "
     "Suspended tasks are included by id, --state suspended, --step or --accept-changes. They run their code again, and "
     "their waits do not end. With --accept-changes, a task whose code still reaches its wait is suspended again, and "

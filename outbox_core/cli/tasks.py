@@ -89,8 +89,7 @@ def tasks(ctx: click.Context, /, *, since: str, as_json: bool, **terms: Any) -> 
         echo(refusal.notice)
     for name in changed:
         echo(f"In the last 15 minutes, {name} resumed with changed steps and did not return to its wait.")
-        echo(f"If the worker has `strict`, those calls of {name} stayed suspended. Otherwise they skipped the wait.")
-        echo(f"Such calls count as suspended; see `outbox tasks list {options_text(state='suspended', name=name)}`.")
+        echo(f"Such calls stay suspended; see `outbox tasks list {options_text(state='suspended', name=name)}`.")
     for one in pauses:
         echo(f"Paused: {pause_text(one)}")
     if relay_notice:

@@ -204,33 +204,26 @@ class Check(Enum):
     WORKFLOW_CHANGED = (
         "workflow-changed",
         Response.HELD,
-        "The resumed task skips its wait, or with `strict` it stays suspended.",
+        "Going on could skip an answer or repeat finished steps. A suspended call is tried again every minute.",
         (
-            "If a query, a flag or the time decides whether the task reaches the wait, read it in a step, or use "
-            "`self.step.now()`. If a release has changed the task, keep the old path with `self.step.patched`, run "
-            "`outbox tasks run --accept-changes`, or roll the release back. "
-            "The suspended call does not fail, and is tried again at least once a minute."
+            "If a query, a flag or the time decides the task's path, read it in a step, or use `self.step.now()`. "
+            "If a release has changed the task, keep the old path with `self.step.patched`, roll the release back, or "
+            "let a suspended call go on with `outbox tasks run --accept-changes`."
         ),
     )
     CALL_OUTSIDE_STEP = (
         "call-outside-step",
         Response.HELD,
-        "Code outside the steps runs each time that the task resumes, so the call, event or signal is repeated.",
+        "Code outside the steps runs each time that the task resumes, so the call, event or signal may repeat work.",
         (
             'Make it in a step, as in `self.step.run("mail", mail.delay, 17)`. '
-            "A fixed id is not enough, because ids expire."
+            'If the step does more than that, put it under `if self.step.patched("mail"):` for the calls under way.'
         ),
-    )
-    CALL_WHILE_SUSPENDING = (
-        "call-while-suspending",
-        Response.CALL_RAISES,
-        "A `finally` or `with` block around a wait also ends when the wait begins, so the clean-up comes too early.",
-        "Put the clean-up in a step. That runs only after the wait.",
     )
     STEP_ARGUMENTS_CHANGED = (
         "step-arguments-changed",
         Response.TASK_FAILS,
-        "Steps of one name are matched by position, so an item of the loop gets another's result and is skipped.",
+        "Steps of one name are matched by position, so an item of the loop would get another's result and be skipped.",
         "Read the list of items in an earlier step, and put each item's id in the name of its step.",
     )
     HANDLED_STEP_RETRIED = (
@@ -330,12 +323,12 @@ class Check(Enum):
         "step-not-reached",
         Response.HELD,
         (
-            "The task has taken another path than its earlier run: it has left out a step, returned before its wait, "
-            "or gone past a sleep that is over. If a release has renamed a step, its work is repeated."
+            "The task has taken another path than its earlier run. Returning before a wait or a finished step may "
+            "leave its work half done. Going past a renamed step, or a sleep that is over, is only reported."
         ),
         (
-            "Read what decides the path, such as a flag or the items of a loop, in a step. "
-            "After a release, keep the old path for suspended calls with `self.step.patched`."
+            "Read the value that decides the path in a step, and keep the calls under way on their path with "
+            "`self.step.patched`. If the task is meant to return early, add this check to `allow`."
         ),
     )
     RESULT_OF_OTHER_ARGUMENTS = (

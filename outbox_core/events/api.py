@@ -6,12 +6,14 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
+from itertools import starmap
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.common.payload import to_json
+from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import (
@@ -20,7 +22,6 @@ from outbox_core.events.append import (
     append_in_session,
     check_event,
     event_of_fields,
-    new_event,
     traced,
 )
 from outbox_core.events.model import NewEvent, TenantEvent
@@ -28,7 +29,7 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.events.unjoined import check_no_transaction
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sql.rows import is_sql_session
-from outbox_core.tasks.steps.outside import check_outside_step, should_send
+from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.threads import active_runs, check_thread_tenant
 
 if TYPE_CHECKING:
@@ -81,7 +82,12 @@ class EventMethods(TaskMethods):
         check_event(event, runtime.limits)
         if tenant is None and active_runs and current_tenant.get(None) is None:
             check_thread_tenant(runtime.checks, type, f"The event {type!r} is published")
-        if not should_send(f"the event {type!r}", has_id=fields.get("event_id") is not None):
+        if is_made_by_task():
+            identity = (tenant_id, fields.get("event_id") or (event.attributes, event.data))
+            send = partial(self.publish, type, data, tenant=tenant, session=session, **fields)
+            what = f"the event {type!r}"
+            return send_once(Outgoing(what, lambda: identity, send, lambda made: made or event.event_id, session))
+        if is_replaying():
             return event.event_id
         with runtime.spans.append(tenant_id, [event]) as carrier:
             (event,) = traced([event], carrier)
@@ -111,12 +117,7 @@ class EventMethods(TaskMethods):
         Repeating an `event_id` returns the original sequence number. Without one, each call appends a new event.
         Raises InvalidInputError or EventTooLargeError, with nothing written. For `session`, see `append_many`.
         """
-        return self.append_many(tenant, [self._new_event(event)], session=session)[0]
-
-    def _new_event(self, fields: AppendKeywords) -> NewEvent:
-        event = new_event(self.runtime.entropy, **fields)
-        check_outside_step(f"the event {event.attributes.type!r}", has_id=fields.get("event_id") is not None)
-        return event
+        return self.append_many(tenant, [event], session=session)[0]
 
     def append_many(
         self, tenant: Id, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
@@ -136,9 +137,17 @@ class EventMethods(TaskMethods):
         if not isinstance(events, Iterable):
             raise InvalidInputError(f"events: expected a list of events, not {events!r:.80}")
         entropy = self.runtime.entropy
-        new_events = [one if isinstance(one, NewEvent) else event_of_fields(entropy, one, "events") for one in events]
-        if not should_send("an append", has_id=True):
-            return [Appended(event.event_id, 0) for event in new_events]
+        given = list(events)
+        new_events = [one if isinstance(one, NewEvent) else event_of_fields(entropy, one, "events") for one in given]
+
+        def restore(recorded: list[list[Any]] | None) -> list[Appended]:
+            return list(starmap(Appended, recorded or [(event.event_id, 0) for event in new_events]))
+
+        if is_made_by_task():
+            send = partial(self._append, tenant, new_events, session)
+            return send_once(Outgoing("an append", lambda: (tenant, given), send, restore, session))
+        if is_replaying():
+            return restore(None)
         with self._limited_waits():
             if session is None:
                 return append_events(self.tenant(tenant), self.runtime, new_events)
@@ -146,7 +155,7 @@ class EventMethods(TaskMethods):
 
     async def aappend(self, tenant: Id, *, session: object = None, **event: Unpack[AppendKeywords]) -> Appended:
         """Like `append`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
-        appended = await self.aappend_many(tenant, [self._new_event(event)], session=session)
+        appended = await self.aappend_many(tenant, [event], session=session)
         return appended[0]
 
     async def aappend_many(

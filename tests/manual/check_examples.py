@@ -87,7 +87,7 @@ EXAMPLES = {
     "call-outside-step": example("""
         @app.task(bind=True)
         def remind(self, order_id):
-            mail.delay(order_id)
+            mail.delay(time.time())  # The argument differs in each run.
             self.step.sleep("pause", 60)
 
         remind.delay(17)
@@ -99,16 +99,6 @@ EXAMPLES = {
         """,
         "deployment",
     ),
-    "call-while-suspending": example("""
-        @app.task(bind=True)
-        def review(self, order_id):
-            try:
-                self.step.wait_for("approved")
-            finally:
-                mail.delay(order_id)
-
-        review.delay(17)
-    """),
     "call-without-key": example(
         """
         @app.task(ordering_key=lambda order: order["account"])
@@ -379,14 +369,15 @@ EXAMPLES = {
         outbox doctor
     """),
     "step-not-reached": example("""
-        flags = {"step": "refund"}
+        refunded = set()
 
         @app.task(bind=True)
         def cancel(self, order_id):
-            self.step.run(flags["step"], refund, order_id)
-            if not self.request.retries:
-                flags["step"] = "repay"  # As if a release had renamed the step.
-                raise self.retry()
+            if order_id in refunded:  # The task's own step makes this true.
+                return
+            self.step.run("refund", refunded.add, order_id)
+            self.step.sleep("pause", 60)
+            self.step.run("mail", mail.delay, order_id)
 
         cancel.delay(17)
     """),

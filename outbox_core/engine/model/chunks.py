@@ -106,7 +106,7 @@ def split(
         if len(text) <= MOVED_BYTES:
             return value
         sizes = _CHAIN_CHUNK_CHARS if field == "chain" else (CHUNK_CHARS,)
-        pieces = [_chunk(tenant_id, piece) for piece in _pieces(text, sizes)]
+        pieces = [new_chunk(tenant_id, piece) for piece in _pieces(text, sizes)]
         chunks.update((piece.chunk_id, piece) for piece in pieces)
         moved.append((field, key, [piece.chunk_id for piece in pieces]))
         return f"({len(text):,} bytes)"
@@ -133,7 +133,8 @@ def _pieces(text: str, sizes: Sequence[int]) -> Iterator[str]:
         yield text[start:]
 
 
-def _chunk(tenant_id: str, text: str) -> Chunk:
+def new_chunk(tenant_id: str, text: str) -> Chunk:
+    """Return the chunk with this text."""
     chunk_id = join_key(tenant_id, sha256(text.encode()).hexdigest()[:40])
     return _in_use.setdefault(chunk_id, Chunk(chunk_id, text))
 

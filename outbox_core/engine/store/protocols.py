@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.pages import Ranges
     from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.resuming import Resumption, SuspendedTask
-    from outbox_core.engine.workflows.steps import Caller, Recipient, Signal, StoredStep, Undo
+    from outbox_core.engine.workflows.steps import Caller, Recipient, SentRecord, Signal, StoredStep, Undo
 
 Claims: TypeAlias = "Sequence[tuple[Claim, Mapping[str, Settlement]]]"
 """A list of claims, each paired with the settlements of its effects by effect id."""
@@ -355,6 +355,9 @@ class EffectStore(EffectWriter, Protocol):
 
     def record_progress(self, claim: Claim, text: str) -> None:
         """Write the progress of the claim's only task. Raises as `record_step`."""
+
+    def record_sent(self, claim: Claim, records: Mapping[int, SentRecord]) -> None:
+        """Add to `Workflow.sent` of the claim's only task. Raises as `record_step`."""
 
     def record_undos(self, claim: Claim, undos: Mapping[int, Undo], *, has_undo: bool) -> None:
         """Write undos of the claim's only task by position, and whether it has any now. Raises as `record_step`."""

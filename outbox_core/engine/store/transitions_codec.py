@@ -44,7 +44,14 @@ from outbox_core.engine.mongo.decoding import with_chunks
 from outbox_core.engine.store.effects_codec import call_fields
 from outbox_core.engine.store.sweep_codec import UNDO_CHECKED
 from outbox_core.engine.workflows.paths import OPEN_WAIT
-from outbox_core.engine.workflows.store.paths_codec import PATH_FIELDS, claimed_open_wait, path_fields
+from outbox_core.engine.workflows.steps import MAX_STEPS
+from outbox_core.engine.workflows.store.paths_codec import (
+    CHANGES_ACCEPTED,
+    PATH_FIELDS,
+    claimed_open_wait,
+    path_fields,
+    sent_before,
+)
 from outbox_core.engine.workflows.store.steps_codec import (
     PAGED,
     PAGED_FIELD,
@@ -257,12 +264,13 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
         fields |= {UNDO_CHECKED: "$$REMOVE", LASTING_PERMIT: f"${LASTING_PERMIT}.claim_id"}
     if edge is REPLAY and values.failed_steps:
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT, "unreached"), "$$REMOVE")
+        fields |= sent_before(min(values.failed_steps.positions, default=MAX_STEPS))
     if values.from_start or (edge in (REPLAY, RERUN) and values.failed_steps):
         fields[f"trace.{REPEATS}"] = "1"
         fields |= forgotten_group_fields(None if values.from_start else values.failed_steps)
     if values.accept_changes:  # A claim would copy `waits_for`.
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT), "$$REMOVE")
-        fields |= {"state": "$state", "not_before": {"$min": ["$not_before", NOW]}}
+        fields |= {"state": "$state", "not_before": {"$min": ["$not_before", NOW]}, CHANGES_ACCEPTED: True}
     if edge in (REPLAY, RERUN) and values.operation:
         fields["replay"] = {"$cond": ["$set_aside", {"$literal": values.operation}, "$$REMOVE"]}
     if edge is RERUN:  # It is a new call, from which `expires` counts.

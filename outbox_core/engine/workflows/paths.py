@@ -48,9 +48,11 @@ class OpenWait:
     unrecorded: tuple[str, ...] = ()
     """The places that the run reached but did not store, such as a cancelled step. The next run may reach them too."""
     follows_no_call: bool = False
-    """Whether the run is known to have made no call, event or signal outside its steps."""
+    """Whether the run is known to have made no call, event or signal outside its steps that is not recorded."""
     held_at: str = ""
     """Where the latest run was stopped because it had deviated from its path, such as "step 'pay'" or END."""
+    held_by: str = ""
+    """The id of the check that has stopped that run."""
     held_since: Time | None = None
     """When a run was first stopped for deviating."""
 
@@ -84,10 +86,14 @@ class PathChange:
     """The label of an open wait to which the run did not return."""
     unreached: tuple[int, ...] | None = None
     """The positions of the finished steps that the run did not reach."""
+    ends_acceptance: bool = False
+    """Whether to remove `Workflow.changes_accepted`."""
     first_run_at: Time | None = None
     """A new value of the `Workflow` field of this name, as are the following ones."""
     unfinished_items: tuple[tuple[str, int], ...] = ()
     retry_arguments: tuple[str, ...] = ()
+    changed_arguments: tuple[tuple[str, str, str], ...] | None = None
+    fresh_arguments: tuple[tuple[str, str], ...] = ()
     step_retries: tuple[tuple[str, int, int], ...] | None = None
     retries_base: int = 0
     progress: str = ""
@@ -130,5 +136,6 @@ def read_open_wait(document: Mapping[str, Any]) -> OpenWait | None:
         unrecorded=tuple(stored_ids(stored.get("unrecorded"))),
         follows_no_call=stored.get("follows_no_call") is True,
         held_at=stored_text(stored, "held_at"),
+        held_by=stored_text(stored, "held_by"),
         held_since=stored_time(stored, "held_since"),
     )

@@ -202,6 +202,18 @@ class Undo:
 
 
 @dataclass(frozen=True)
+class SentRecord:
+    """Calls, events and signals that a run has made outside its steps; see `tasks/steps/sent.py`."""
+
+    position: int
+    """The position of the step that followed them."""
+    text: str = ""
+    """Their description, if it is short."""
+    chunk_id: str = ""
+    """The chunk that has their description otherwise."""
+
+
+@dataclass(frozen=True)
 class Workflow:
     """The stored progress of a task that uses steps or signals."""
 
@@ -234,6 +246,14 @@ class Workflow:
     """For each loop that a run has left in a step, a hash of that step's name and arguments, and the step's number."""
     retry_arguments: tuple[str, ...] = ()
     """A hash of each argument of the task that a retry has changed."""
+    changed_arguments: tuple[tuple[str, str, str], ...] = ()
+    """For each argument at which the next run takes a second look, its step's name, its own name and its new hash."""
+    fresh_arguments: tuple[tuple[str, str], ...] = ()
+    """The step's name and the argument's name, for each argument that differs in every run, such as a token."""
+    sent: dict[int, SentRecord] = field(default_factory=dict)
+    """The calls that were made outside steps, numbered in the order in which they were stored."""
+    changes_accepted: bool = False
+    """Whether an operator has let the task leave its path, and no run has reached a wait since."""
     step_retries: tuple[tuple[str, int, int], ...] = ()
     """The name, number and retries of each unfinished step that has its own options."""
     progress: str = ""

@@ -6,6 +6,7 @@ import shlex
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.outcomes import CANCELLED, DISCARDED, DropReason
@@ -136,6 +137,11 @@ def _held_reasons(context: ExplainContext, effect: StoredEffect, wait: WaitSumma
     due = wait.next_try
     when = f"at {moment(due)}, in {span(due - context.now)}" if due and due > context.now else "by the next free worker"
     yield f"its code has taken another path since it began to wait, so the run was stopped; it is tried again {when}"
+    check_id = effect.open_wait.held_by if effect.open_wait else ""
+    if check_id == Check.CALL_OUTSIDE_STEP.id:
+        yield 'the call may repeat work, so make it in a step, as in `self.step.run("mail", mail.delay, 17)`'
+    elif check_id == Check.STEP_NOT_REACHED.id:
+        yield f"if the task is meant to return early, add `{check_id}:{effect.name}` to `allow`"
     yield "if a query or the time decides whether it waits, put the test in a step, or use `self.step.now()`"
     yield f"to keep the wait, keep the old path with `self.step.patched`, or roll back the release; see {_GUIDE}"
     yield f"to continue without the wait, use `{task_command('run', effect, '--accept-changes')}`"

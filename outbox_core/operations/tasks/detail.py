@@ -41,7 +41,7 @@ class TaskDetail:
     the run that `traceback` belongs to. `indented_arguments` has the same arguments on several lines, and is
     empty if that would be too long for Flower to show in full.
 
-    `skipped_wait` is a wait to which a run without `strict` did not return. `patches` has the answers of `patched`.
+    `skipped_wait` is a wait to which a run did not return, and went on. `patches` has the answers of `patched`.
 
     `undos` are in the order in which they run, and `undo_status` is one sentence about them.
 

@@ -217,9 +217,9 @@ class TaskQuery:
         A retry leaves expired tasks failed, and revoked ones unless they were selected by id. `failures` names them.
         A retry `from_step` forgets that finished step and those after it, and leaves alone the tasks without it.
 
-        Under `strict`, a retry refuses a task that has finished steps after its error, or whose failed called tasks
-        have, unless `despite` names those that it keeps. The report's `needs_despite` lists them. Without `strict`, the
-        report has a warning. Naming a step that no selected task has finished raises InvalidInputError.
+        A retry refuses a task that has finished steps after its error, or whose failed called tasks have, unless
+        `despite` names those that it keeps. The report's `needs_despite` lists them. Naming a step that no selected
+        task has finished raises InvalidInputError.
 
         A filter cannot change the members of a wide group that are not stored yet. They count as `failed`.
 

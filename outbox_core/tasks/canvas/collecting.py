@@ -13,16 +13,18 @@ from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from celery.canvas import group
+from celery.result import result_from_tuple
 
 from outbox_core.common.ids import as_id
 from outbox_core.common.redaction import REDACTED, redact_arguments
 from outbox_core.common.user_code import positional_parameters
 from outbox_core.engine.model.effect import PUBLISH
+from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadline, refuse_canvas_deadlines, refusing_deadline
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
-from outbox_core.tasks.canvas.signatures import first_durable, shallow_copy, task_of
+from outbox_core.tasks.canvas.signatures import first_durable, shallow_copy, task_of, tasks_in
 from outbox_core.tasks.canvas.tags import (
     has_tagged_part,
     keeping_tags_of_chunks,
@@ -45,7 +47,7 @@ from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.tags import given_tags, keeping_own_tags
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.sql.rows import is_sql_transaction
-from outbox_core.tasks.steps.outside import should_send
+from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.task import is_durable, remote_task
 from outbox_core.tasks.waits import NotTakenError
 
@@ -161,18 +163,19 @@ def extend_canvas() -> None:
 
 def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
-    def apply(signature: Any, /, *args: Any, **options: Any) -> Any:
+    def apply(signature: Any, /, *args: Any, **options: Any) -> Any:  # noqa: PLR0911 - one for each way to send
         app = unproxied(signature.app)
         if not hasattr(app, "outbox"):
             return original(signature, *args, **options)
+        if is_made_by_task() and not canvas_of(app):
+            return send_once(_outgoing(app, signature, args, options, partial(apply, signature, *args, **options)))
         refuse_canvas_deadline(app, signature, {**signature.options, **options})
         options = with_canvas_tags(app, signature, options)
         if canvas_of(app) and options.get("session") is None:
             with keeping_own_tags(app, signature, options):
                 return original(signature, *args, **options)
         durable = first_durable(app, [signature, *(options.get("chain") or ())])
-        first = durable or {"task": "a canvas", "options": {}}
-        if not should_send(f"a call of {first['task']}", has_id="task_id" in first["options"]):
+        if is_replaying():
             return signature.clone().freeze()
         if durable is None:
             return original(signature, *args, **options)
@@ -197,6 +200,19 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
             return result
 
     return apply
+
+
+def _outgoing(app: Any, signature: Any, args: Any, options: dict[str, Any], send: Callable[[], Any]) -> Outgoing[Any]:
+    """Describe a canvas that the running task calls."""
+
+    def identity() -> object:
+        tasks = [(one["task"], one["args"], one["kwargs"], one["options"].get("tenant")) for one in tasks_in(signature)]
+        return tasks, args, [options.get(name) for name in ("tenant", "args", "kwargs")]
+
+    def restore(recorded: Any) -> Any:
+        return result_from_tuple(recorded, app) if recorded else signature.clone().freeze()
+
+    return Outgoing(f"a {signature.subtask_type}", identity, send, restore, options.get("session"))
 
 
 def _queue_of(app: Any, signature: Any) -> str:

@@ -32,6 +32,7 @@ WITHIN_KEYS = "outbox_within_keys"
 """The option of an undo that lists the ordering keys which are held for it, so that it does not wait for them."""
 
 FOLLOW_ON_OPTIONS = ("link", "link_error", "chain")
+CANVASES = {"chain", "group", "chord"}
 CHUNKS = "celery.chunks"
 MAPS = ("celery.map", "celery.starmap", CHUNKS)
 
@@ -101,6 +102,17 @@ def require_mappable(task: Any) -> None:
         )
     if options := [name for name in ("concurrency", "ordering_key") if getattr(task.outbox_flow, name)]:
         checks_of(task.app).fail(Check.MAP_IGNORES_OPTIONS, task.name, f"task {task.name} has {' and '.join(options)}")
+
+
+def tasks_in(signature: Any) -> Iterator[Any]:
+    """Yield the signature of each task in a canvas, in order, or else the signature itself."""
+    if signature.get("subtask_type") not in CANVASES:
+        yield signature
+        return
+    for name in ("tasks", "header", "body"):
+        parts = signature["kwargs"].get(name) or ()
+        for part in [parts] if isinstance(parts, dict) else parts:
+            yield from tasks_in(part)
 
 
 def first_durable(app: Any, signatures: Any) -> Any:

@@ -77,6 +77,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.worker_state import WorkerState
     from outbox_core.tasks.steps.checked import CheckedStepLog
+    from outbox_core.tasks.steps.outside import Outgoing
     from outbox_core.tasks.task import DurableTask
 
 
@@ -182,6 +183,7 @@ class Attempt:
         Tracebacks and the contexts of asyncio tasks refer to this attempt, often from a reference cycle.
         """
         errors = self.run.job.errors
+        self._steps.sent = None
         if self._steps.log is not None:
             errors += self._steps.log.take_errors()
             self._steps.log = None
@@ -490,13 +492,13 @@ class Attempt:
         """See `RunOutput.write`."""
         self._steps.output.write(data, step)
 
-    def check_call(self, what: str, *, has_id: bool) -> None:
-        """See `RunSteps.check_call`."""
-        self._steps.check_call(what, has_id=has_id)
+    def send_once(self, call: Outgoing[Any]) -> Any:
+        """See `RunSteps.send_once`."""
+        return self._steps.send_once(call)
 
-    def note_loose_call(self, what: str) -> None:
-        """See `RunSteps.note_loose_call`."""
-        self._steps.note_loose_call(what)
+    def is_pausing(self) -> bool:
+        """See `CheckedStepLog.is_pausing`."""
+        return self._steps.log is not None and not self._state.body_ended and self._steps.log.is_pausing()
 
     def call_retrying(self, function: Callable[[], object]) -> object:
         """Call the task's function inside `autoretry_for`; see `RunSteps.call_retrying`."""

@@ -28,6 +28,7 @@ from outbox_core.tasks.steps.log import Suspension
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from outbox_core.common.check_catalogue import Check
     from outbox_core.engine.workflows.steps import StepKind, StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.handler import Handler
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.steps.arguments import Arguments
 
 TIME_LIMIT = timedelta(seconds=30)
+_MAX_FURTHER_RUNS = 10
 _BRANCH_WAIT_S = 2.0
 """How long a branch that has reached a new step waits for another one to reach the open wait."""
 
@@ -45,7 +47,7 @@ class _ReplayedSteps(CheckedStepLog):
     departure = ""
 
     @property
-    def _is_strict(self) -> bool:
+    def _holds_changes(self) -> bool:
         return True
 
     @property
@@ -58,17 +60,19 @@ class _ReplayedSteps(CheckedStepLog):
             self._lock.notify_all()
             self._stop(Suspended(Wait("", self.now(), 0)))
 
-    def _report_departure(self, place: str, _wait: str) -> None:
+    def _report_departure(self, _check: Check, place: str, _wait: str) -> None:
         self.departure = place
 
     def before_work(self) -> None:
         """End the replay at a step that may precede the wait, because its function must not run."""
         self._end_branch("a step that is not stored, in a parallel branch")
 
-    def check_call(self, what: str, *, has_id: bool) -> None:
-        """The replay's own end is no suspension."""
-        if self.stopped is None:
-            super().check_call(what, has_id=has_id)
+    def is_pausing(self) -> bool:
+        """The replay's end skips the calls in `finally` blocks, as a wait does."""
+        return self.stopped is not None
+
+    def _record_sent(self) -> None:
+        """The calls outside steps would be recorded here."""
 
     def _leave_to_patched_worker(self) -> None:
         """The code that is checked will replace that worker's."""
@@ -167,14 +171,21 @@ class Replay(Attempt):
 
 
 def replay(handler: Handler, new_run: Callable[[], ClaimedTask], worker: WorkerState) -> str:
-    """Return `Replay.departure`. Like a worker, this tries again if the first run forgets the answers of patches."""
+    """Return `Replay.departure`. Like a worker, this tries again if a run forgets patches or wants a second look."""
     run = new_run()
     departure = Replay(handler, run, worker).departure()
-    change = run.job.result.path
-    workflow = run.call.workflow
-    if change is None or workflow is None or not change.forgotten_patches:
-        return departure
-    kept = {key: patch for key, patch in workflow.patches.items() if patch.name not in change.forgotten_patches}
-    run = new_run()
-    run.call = replace(run.call, workflow=replace(workflow, patches=kept))
-    return Replay(handler, run, worker).departure()
+    for _ in range(_MAX_FURTHER_RUNS):
+        change = run.job.result.path
+        workflow = run.call.workflow
+        if change is None or workflow is None or not (change.forgotten_patches or change.changed_arguments):
+            break
+        workflow = replace(
+            workflow,
+            patches={key: one for key, one in workflow.patches.items() if one.name not in change.forgotten_patches},
+            changed_arguments=change.changed_arguments or (),
+            fresh_arguments=change.fresh_arguments or workflow.fresh_arguments,
+        )
+        run = new_run()
+        run.call = replace(run.call, workflow=workflow)
+        departure = Replay(handler, run, worker).departure()
+    return departure

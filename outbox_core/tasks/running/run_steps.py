@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING, NoReturn, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from celery.exceptions import Retry
 
@@ -19,6 +19,7 @@ from outbox_core.tasks.output.writing import RunOutput
 from outbox_core.tasks.sql.uses import refusal_of
 from outbox_core.tasks.steps.log import Suspension
 from outbox_core.tasks.steps.retrying import prepare_step_retries
+from outbox_core.tasks.steps.sent import SentCalls
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.running.run_state import RunState
     from outbox_core.tasks.running.worker_state import WorkerState
     from outbox_core.tasks.steps.checked import CheckedStepLog
+    from outbox_core.tasks.steps.outside import Outgoing
     from outbox_core.tasks.task import DurableTask
 
 
@@ -44,11 +46,12 @@ class RunSteps:
         self._log_class = log_class
         self._lock = threading.Lock()
         self._early_writes: list[str] = []
-        self._early_call = ""
         self._started_at = run.now()
         self._is_inside_autoretry = False
         self.output = RunOutput(task, run, state, self._section)
         self.log: CheckedStepLog | None = None
+        self.sent: SentCalls | None = None
+        """The calls that the body has made, which the log takes over if a step follows them."""
         self.final_error: BaseException | None = None
         """The error with which the function has ended, if `autoretry_for` must not retry it."""
         self.is_sending_own_retry = False
@@ -69,8 +72,7 @@ class RunSteps:
                 self.log.is_inside_autoretry = self._is_inside_autoretry
                 for what in self._early_writes:
                     self.log.path.note_unrecorded(what)
-                if self._early_call:
-                    self.log.note_loose_call(self._early_call)
+                self.log.sent = self.sent or self.log.sent
         return self.log
 
     def _section(self) -> int | None:
@@ -139,19 +141,18 @@ class RunSteps:
             self.is_sending_own_retry = False
             del error  # Its traceback refers to this frame.
 
-    def check_call(self, what: str, *, has_id: bool) -> None:
-        """Check a call, event or signal that the body makes outside its steps."""
-        if self.log is not None and not self._state.body_ended:
-            self.log.check_call(what, has_id=has_id)
+    def send_once(self, call: Outgoing[Any]) -> Any:
+        """Make a call, event or signal of the task. The body's are noted, because a step may follow them."""
+        if not self._state.body_started or self._state.body_ended or not self._may_have_steps:
+            return call.send()
+        with self._lock:
+            log = self.log
+            sent = self.sent = log.sent if log else self.sent or SentCalls()
+        return log.send_once(call) if log else sent.make(call, call.digest())
 
-    def note_loose_call(self, what: str) -> None:
-        """Note a call, event or signal that the body has made outside its steps."""
-        if not self._state.body_started or self._state.body_ended:
-            return
-        if self.log is None:
-            self._early_call = self._early_call or what
-        else:
-            self.log.note_loose_call(what)
+    @property
+    def _may_have_steps(self) -> bool:
+        return not (self._task.transactional or self._task.outbox_flow.batch)
 
     def check_write(self, what: str) -> None:
         """Check a write that the body makes outside its steps, and that no earlier run has made."""
@@ -167,7 +168,7 @@ class RunSteps:
 
     def held_without_steps(self) -> Outcome | None:
         """Return the outcome of a call that is held, because it has an open wait and its task can have no steps."""
-        if not self.has_open_wait or not (self._task.transactional or self._task.outbox_flow.batch):
+        if not self.has_open_wait or self._may_have_steps:
             return None
         steps = self._log_class(self._task, self._run, self._worker.is_leaving, None)
         with suppress(Suspension):
@@ -183,6 +184,6 @@ class RunSteps:
 
     @property
     def opens_before_body(self) -> bool:
-        """Whether the run must return to an open wait, or must read pages, which would block an event loop."""
+        """Whether the run must return to what earlier runs have stored, even if the body uses no step."""
         workflow = self._run.call.workflow
-        return workflow is not None and (self.has_open_wait or bool(workflow.pages))
+        return workflow is not None and (self.has_open_wait or bool(workflow.steps or workflow.sent))

@@ -61,7 +61,7 @@ class TaskBlock:
         self._session = unscoped(session)
         self._buffered = buffered
         self._within: object = None
-        self._open = self._awaited = False
+        self._open = self._awaited = self._is_writing = False
         self._work: list[Work] = []
         self._unwritten = UnwrittenCalls()
         self._stack = ExitStack()
@@ -86,6 +86,11 @@ class TaskBlock:
         """Return whether one of these calls is still buffered."""
         return any(isinstance(one, NewTask) and one.task_id in task_ids for one in self._work)
 
+    @property
+    def is_stored(self) -> bool:
+        """Whether each call that the block has buffered so far is stored."""
+        return not (self._work or self._is_writing)
+
     def flush(self) -> None:
         """Store the buffered calls now, unless that would block an event loop."""
         if self._open and not self._awaited:
@@ -97,12 +102,15 @@ class TaskBlock:
         with failing_last(self._outbox.runtime.checks):
             while self._work:
                 # Threads with a copy of the context may be adding calls.
+                self._is_writing = True
                 work, self._work = self._work, []
                 try:
                     self._write(self._unwritten.take(work), within)
                 except BaseException:
                     self._work += work
                     raise
+                finally:
+                    self._is_writing = False
 
     def __enter__(self) -> None:
         self._within = transaction_of(self._session, self._outbox)

@@ -9,11 +9,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.backends.base import DisabledBackend
+from celery.result import result_from_tuple
 from celery.utils.nodenames import anon_nodename
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
-from outbox_core.common.ids import is_built_in
+from outbox_core.common.ids import as_id, is_built_in
 from outbox_core.common.process import PerProcess
 from outbox_core.engine.model.causes import current_work
 from outbox_core.engine.model.effect import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
@@ -56,7 +57,7 @@ from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.tags import given_tags, inherited_tags, with_sent_tags
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
-from outbox_core.tasks.steps.outside import should_send
+from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, is_in_memory, outbox_of, remote_task
 from outbox_core.tasks.waits import NotTakenError
 
@@ -109,7 +110,7 @@ def _close_connections(app: Any) -> None:
             connections.close()
 
 
-def send_task(
+def send_task(  # noqa: PLR0911 - one for each way to send
     app: Any,
     publish: Callable[..., Any],
     /,
@@ -123,8 +124,11 @@ def send_task(
     if options.get("session") is None and not current_attempt.get() and is_in_memory(app):
         return publish(name, args, kwargs, *rest, **options)
     canvas = canvas_of(app)
+    if canvas is None and is_made_by_task() and not _is_own_retry(options):
+        send = partial(send_task, app, publish, name, args, kwargs, *rest, **options)
+        return send_once(_outgoing(app, name, (args or (), kwargs or {}), options, send))
     task = _durable_task(app, name, options) or _builtin(app, name, kwargs, options, canvas)
-    if canvas is None and not _should_send(name, task, options):
+    if canvas is None and is_replaying():
         return app.AsyncResult(options.get("task_id") or new_task_id(app))
     if task is None:
         if options.get("session") is not None:
@@ -178,12 +182,26 @@ def _publish(app: Any, message: Message, positional: Sequence[Any] = ()) -> Any:
     return result
 
 
-def _should_send(name: str, task: DurableTask | None, options: dict[str, Any]) -> bool:
-    """Only a stored call is recognized by its id. The running task's own retry needs no check."""
+def _is_own_retry(options: dict[str, Any]) -> bool:
     attempt = current_attempt.get()
-    if attempt is None or options.get("task_id") == attempt.run.effect.task_id:
-        return not is_replaying()
-    return should_send(f"a call of {name}", has_id=task is not None and bool(options.get("task_id")))
+    return attempt is not None and options.get("task_id") == attempt.run.effect.task_id
+
+
+def _outgoing(
+    app: Any, name: str, arguments: object, options: dict[str, Any], send: Callable[[], Any]
+) -> Outgoing[Any]:
+    """Describe a call that the running task makes."""
+    task_id = options.get("task_id")
+    tenant_id = as_id(options.get("tenant") or current_tenant.get())
+
+    def restore(recorded: Any) -> Any:
+        result = result_from_tuple(recorded, app) if recorded else app.AsyncResult(task_id or new_task_id(app))
+        if task_id:
+            bind_to_tenant(result, tenant_id)
+        return result
+
+    identity = (tenant_id, task_id or arguments)
+    return Outgoing(f"a call of {name}", lambda: identity, send, restore, options.get("session"))
 
 
 def _note_ordinary_call(app: Any, options: dict[str, Any]) -> None:

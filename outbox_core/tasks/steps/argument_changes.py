@@ -26,12 +26,12 @@ def _differences(arguments: str, stored: str) -> dict[str, str]:
 
 
 class _Uses:
-    """The steps of one name in this run. `changed` are the arguments that differ from those of a stored step."""
+    """The steps of one name in this run. `changed` has the hash of each argument that differs from a stored one."""
 
     def __init__(self) -> None:
         self.count = 0
         self.values: dict[str, set[str]] = defaultdict(set)
-        self.changed: set[str] = set()
+        self.changed: dict[str, str] = {}
         self.unread: set[str] = set()
         """The hashes of steps that are not in `values` yet. Most runs find no change, and never need them."""
 
@@ -54,30 +54,31 @@ class ArgumentChanges:
         """Return whether a step of this name has had other arguments."""
         return name in self._changed
 
-    def is_shifted(self, name: str, arguments: str, stored: str, *, is_moved: bool) -> bool:
-        """Note a step's present and `stored` hashes. It `is_moved` if it was stored before one that now precedes it."""
+    def shifted(self, name: str, arguments: str, stored: str, *, is_moved: bool) -> dict[str, str]:
+        """Note a step's present and `stored` hashes, and return those of the arguments that seem to be another item's.
+
+        The step `is_moved` if it was stored before one that now precedes it.
+        """
         self.note_same(name, arguments)
         uses = self._uses[name]
-        uses.changed.update(_differences(arguments, stored))
+        differences = _differences(arguments, stored).items()
+        uses.changed.update(one for one in differences if (name, one[0]) not in self._workflow.fresh_arguments)
         if not uses.changed:
-            return False
+            return {}
         self._changed[name] = uses
         while uses.unread:
             for argument, value in by_name(uses.unread.pop()).items():
                 uses.values[argument].add(value)
-        identifies_item = any(len(uses.values[argument]) > 1 for argument in uses.changed)
-        if not (identifies_item or is_moved):
-            return False
-        uses.changed.clear()
-        return True
+        of_item = [argument for argument in uses.changed if is_moved or len(uses.values[argument]) > 1]
+        return {argument: uses.changed.pop(argument) for argument in of_item}
 
-    def take_shortened(self) -> str:
-        """Return the name of a loop that has had other arguments, and has ended sooner than in an earlier run."""
+    def take_shortened(self) -> tuple[str, dict[str, str]]:
+        """Return the name and the changed arguments of a loop that has ended sooner than in an earlier run."""
         for name, uses in self._changed.items():
             if uses.changed and step_label(name, uses.count + 1) in self._begun:
-                uses.changed.clear()
-                return name
-        return ""
+                changed, uses.changed = uses.changed, {}
+                return name, changed
+        return "", {}
 
     @cached_property
     def _begun(self) -> set[str]:
@@ -86,6 +87,26 @@ class ArgumentChanges:
     def single_uses(self) -> list[str]:
         """Return the names that were used once, with other arguments. Each may be a loop with one item left."""
         return [name for name, uses in self._changed.items() if uses.changed and uses.count == 1]
+
+
+class SecondLook:
+    """Tells a shifted item from a fresh value, such as a token. Only the item is the same in the next run."""
+
+    def __init__(self, workflow: Workflow) -> None:
+        self._earlier = {(name, argument): value for name, argument, value in workflow.changed_arguments}
+        self.fresh = set(workflow.fresh_arguments)
+        """The new value of `Workflow.fresh_arguments`."""
+        self.wanted: list[tuple[str, str, str]] = []
+        """The new value of `Workflow.changed_arguments`. If it is not empty, the task must run again."""
+
+    def confirms(self, name: str, changed: Mapping[str, str]) -> bool:
+        """Return whether the last run had the same hash for one of a step's changed arguments."""
+        changed = {argument: value for argument, value in changed.items() if (name, argument) not in self.fresh}
+        if any(self._earlier.get((name, argument)) == value for argument, value in changed.items()):
+            return True
+        self.fresh.update((name, argument) for argument in changed if (name, argument) in self._earlier)
+        self.wanted += [(name, *one) for one in changed.items() if (name, one[0]) not in self.fresh]
+        return False
 
 
 class MisplacedArguments:

@@ -18,6 +18,8 @@ from types import FunctionType, MemberDescriptorType, MethodType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
+from kombu.utils.encoding import safe_repr
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -34,6 +36,7 @@ _ID_CHARS = 200
 _LARGE_CHARS = 4_096
 _ID_NAMES = ("id", "_id", "pk")
 _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?")
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 _AS_TEXT = (Decimal, UUID, date, PurePath, Enum)
 
 
@@ -116,8 +119,8 @@ def hash_arguments(function: object, args: Sequence[object], kwargs: Mapping[str
 def read_arguments(given: Given) -> Arguments:
     """Return the hashes of a step's arguments.
 
-    The ISO timestamps in an argument get an entry of their own. They then tell the items of a
-    loop apart only if they differ between the items.
+    The ISO timestamps in an argument get an entry of their own. They then tell the items of a loop apart only if they
+    differ between the items.
     """
     named = _named(*given)
     plain = _plain_values(named)
@@ -126,14 +129,14 @@ def read_arguments(given: Given) -> Arguments:
     plain = dict(chain.from_iterable(_with_times_apart(name, value) for name, value in plain.items()))
     budget = iter(range(_MAX_PARTS))
     content = [_content(value, budget) for value, _depth in named.values()]
-    return Arguments(_entries(plain), _entries(keys), _hash(content, _CONTENT_CHARS))
+    return Arguments(_entries(plain), _entries(keys), short_hash(content, _CONTENT_CHARS))
 
 
 def value_hashes(args: Sequence[object], kwargs: Mapping[str, object]) -> set[str]:
     """Return the hashes that a task's arguments would have in the entries of a step, whatever their number."""
     plain = (_plain(value, _MAX_DEPTH) for value in (*args, *kwargs.values()) if value is not None)
     parts = (part for value in plain for part in (value, *dict(_with_times_apart("", value)).values()))
-    return {_hash(part, _VALUE_CHARS) for part in parts}
+    return {short_hash(part, _VALUE_CHARS) for part in parts}
 
 
 def _named(function: object, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, tuple[object, int]]:
@@ -159,7 +162,7 @@ def _with_times_apart(name: str, plain: object) -> list[tuple[str, object]]:
 
 
 def _entries(values: Mapping[str, object]) -> str:
-    return "".join(_hash(name, _NAME_CHARS) + _hash(value, _VALUE_CHARS) for name, value in values.items())
+    return "".join(short_hash(name, _NAME_CHARS) + short_hash(value, _VALUE_CHARS) for name, value in values.items())
 
 
 def by_name(hashes: str) -> dict[str, str]:
@@ -169,7 +172,13 @@ def by_name(hashes: str) -> dict[str, str]:
     return {entry[:_NAME_CHARS]: entry[_NAME_CHARS:] for entry in entries}
 
 
-def _hash(value: object, chars: int) -> str:
+def call_digest(call: object) -> str:
+    """Return a hash of the whole of a call. Memory addresses are left out, because they differ between processes."""
+    return sha256(_ADDRESS.sub("", safe_repr(call)).encode(errors="replace")).hexdigest()[:12]
+
+
+def short_hash(value: object, chars: int) -> str:
+    """Return this many characters of a hash of a plain value."""
     return sha256(ascii(value).encode()).hexdigest()[:chars]
 
 

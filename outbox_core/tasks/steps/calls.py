@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial, reduce
-from hashlib import sha256
 from itertools import islice
 from operator import or_
 from typing import TYPE_CHECKING, Any
@@ -26,17 +24,19 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas.collecting import collected
 from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadlines
 from outbox_core.tasks.canvas.signatures import (
+    CANVASES,
     HELD_KEYS,
     SOLE_MEMBER,
     WITHIN_KEYS,
     first_durable,
     held_keys,
     refuse_held_limit,
+    tasks_in,
 )
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.output.streams import positions_after, sharing_stream
 from outbox_core.tasks.serialization import decode_message
-from outbox_core.tasks.steps.arguments import MAX_ITEMS, hash_arguments
+from outbox_core.tasks.steps.arguments import MAX_ITEMS, call_digest, hash_arguments
 from outbox_core.tasks.steps.errors import encode_error
 from outbox_core.tasks.steps.values import encode_call_result
 from outbox_core.tasks.task import calling_task
@@ -49,9 +49,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import Caller, StoredStep, Workflow
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
-
-_CANVASES = {"chain", "group", "chord"}
-_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
 def require_durable(app: Any, signature: object) -> None:
@@ -132,26 +129,15 @@ def signature_arguments(signature: object) -> tuple[Sequence[object], Mapping[st
     """Return the arguments by which the step of a signature is recognized. A canvas has a hash for each task."""
     if not isinstance(signature, Signature):
         return (), {}
-    if signature.subtask_type not in _CANVASES:
+    if signature.subtask_type not in CANVASES:
         return signature.args, signature.kwargs
-    tasks = islice(_tasks(signature), MAX_ITEMS)
+    tasks = islice(tasks_in(signature), MAX_ITEMS)
     return [[hash_arguments(None, task["args"], task["kwargs"]) for task in tasks]], {}
 
 
 def _digests(signature: Any) -> Iterator[str]:
-    for task in _tasks(signature):
-        text = repr((task["task"], list(task["args"]), sorted(task["kwargs"].items())))
-        yield sha256(_ADDRESS.sub("", text).encode(errors="replace")).hexdigest()[:12]
-
-
-def _tasks(signature: Any) -> Iterator[Any]:
-    if signature.get("subtask_type") not in _CANVASES:
-        yield signature
-        return
-    for name in ("tasks", "header", "body"):
-        parts = signature["kwargs"].get(name) or ()
-        for part in [parts] if isinstance(parts, dict) else parts:
-            yield from _tasks(part)
+    for task in tasks_in(signature):
+        yield call_digest((task["task"], list(task["args"]), sorted(task["kwargs"].items())))
 
 
 def flattened(signature: Any) -> Any:

@@ -1,33 +1,44 @@
-"""The checks of a claimed run's steps. Under `strict`, a run that leaves its path is stopped and tried again later."""
+"""The checks of a claimed run's steps. A run that leaves its path is stopped and tried again later."""
 
 from __future__ import annotations
 
+import json
 import math
 import sys
 from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
+from functools import cached_property, partial
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import Finding
 from outbox_core.common.system import retry_transient
-from outbox_core.engine.model.outcomes import Suspended
+from outbox_core.engine.model.chunks import new_chunk
+from outbox_core.engine.model.outcomes import Postponed, Suspended
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.paths import END, REPLACEMENT, PathChange, place_of_step, split_label
-from outbox_core.engine.workflows.steps import MAX_STEPS, StepKind
-from outbox_core.errors import AccessDeniedError, InvalidInputError, RetryLater, StrictModeError
+from outbox_core.engine.workflows.steps import MAX_STEPS, SentRecord, StepKind
+from outbox_core.errors import AccessDeniedError, DefinitiveError, InvalidInputError, RetryLater, StrictModeError
 from outbox_core.tasks.current import current_step
-from outbox_core.tasks.steps.argument_changes import ArgumentChanges, MisplacedArguments
+from outbox_core.tasks.steps.argument_changes import ArgumentChanges, MisplacedArguments, SecondLook
 from outbox_core.tasks.steps.log import WAITS, Suspension, is_same_kind
-from outbox_core.tasks.steps.numbers import OverlapError
+from outbox_core.tasks.steps.outside import is_sending_method
 from outbox_core.tasks.steps.retrying import RetryingStepLog
+from outbox_core.tasks.steps.sent import SentCalls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
-    from outbox_core.tasks.steps.arguments import Arguments
+    from outbox_core.tasks.steps.arguments import Arguments, Given
+    from outbox_core.tasks.steps.outside import Outgoing
+
+_SECOND_LOOK = timedelta(seconds=2)
+_SENT_CHARS = 500
+"""The length above which a record of calls is stored in a chunk, so that the task's document stays small."""
 
 
 class CheckedStepLog(RetryingStepLog):
@@ -41,12 +52,17 @@ class CheckedStepLog(RetryingStepLog):
         self._values = ArgumentChanges(self._workflow)
         self._keys = ArgumentChanges(self._workflow)
         self._misplaced = MisplacedArguments(self._workflow, task.request.args or (), task.request.kwargs or {})
-        self._loose_call = ""
-        """The first call, event or signal that the run has made outside its steps, until that has failed a check."""
-        self._has_failed_for_call = False
+        self._second_look = SecondLook(self._workflow)
+        self.sent = SentCalls()
+        if self._workflow.sent:
+            self.sent.load(self._read_sent())
+        self._next_record = max(self._workflow.sent, default=-1) + 1
+        self._sending_steps: set[StepKey] = set()
+        """The steps whose function only makes a call, as `mail.delay` does."""
+        self._moved_calls: set[StepKey] = set()
+        """The new steps into which a release has moved a recorded call."""
         self._earlier_handlers: list[str] = []
         """The names of the steps that have handled an earlier failure of a step that this run has repeated."""
-        self.path.follows_no_call = True
         self._repeatable: set[StepKey] = set()
         """The steps that could run again before the open wait, because they are in a parallel branch."""
         self._refused: dict[StepKey, InvalidInputError] = {}
@@ -54,23 +70,23 @@ class CheckedStepLog(RetryingStepLog):
     # The path
 
     @property
-    def _is_strict(self) -> bool:
+    def _holds_changes(self) -> bool:
         return self._checks.refuses(Check.WORKFLOW_CHANGED, self.task.name)
 
     def _check_step(self, name: str, number: int, kind: StepKind, arguments: Arguments) -> None:
         if self.refusal is not None:
             raise self.refusal
-        if self._loose_call:
-            self._check_loose_call(name, kind)
-        self._check_late_undo(name)
         stored = self._steps.get((name, number))
+        if self.sent.has_new_calls and (stored or not self.sent.has_assumed):
+            self.sent.note_followed(self._positions.get((name, number), self._next_position))
+        self._check_late_undo(name)
         place = place_of_step(name, number)
         if stored is None and kind is not StepKind.SLEEP:  # Another sleep may be the open one under a new name.
             self._pass_sleep_if_over()
-        if self.path.expected and self._leaves_path(stored, kind) and not self.path.may_repeat(place):
+        if stored is None and self._workflow.sent and self._is_moved_call((name, number)):
             self._leave_to_patched_worker()
-            if self._is_strict:
-                self.leave_path(place if stored is None or stored.kind is kind else f"{place} as a {kind} step")
+        elif self.path.expected and self._leaves_path(stored, kind) and not self.path.may_repeat(place):
+            self.leave_path(place if stored is None or stored.kind is kind else f"{place} as a {kind} step")
         elif self.path.is_expected(name, number):
             self._leave_to_patched_worker()
         if self.path.expected and self._may_begin_new_step():
@@ -94,7 +110,7 @@ class CheckedStepLog(RetryingStepLog):
     @property
     def _may_omit_wait(self) -> bool:
         """Whether a run that does not return to its open wait may go on, where that cannot skip an answer."""
-        return self._is_strict and self.stopped is None
+        return self._holds_changes and self.stopped is None
 
     def _is_sleep_over(self, step: StoredStep) -> bool:
         return step.kind is StepKind.SLEEP and step.until is not None and step.until <= self.now()
@@ -104,38 +120,58 @@ class CheckedStepLog(RetryingStepLog):
         if not self._may_omit_wait or self._may_begin_new_step():
             return
         step = self.path.expected_step()
-        if step is not None and self._is_sleep_over(step) and self.path.has_passed_finished_steps():
+        if step is None or self.sent.has_assumed or self.sent.has_calls_after(self.path.last_reached):
+            return
+        if self._is_sleep_over(step) and self.path.has_passed_finished_steps():
             self._leave_to_patched_worker()
             self._report(Check.STEP_NOT_REACHED, f"went on without its sleep {step.label!r}, which was over")
             self.path.pass_expected()
 
     def _end_path(self) -> None:
-        """Note that the task has returned. It may do so before its open wait, if that starts and abandons nothing."""
+        """Check that the task has returned only after its open wait, and after the work that earlier runs have done."""
+        if self.stopped is not None:
+            return
+        if not self._checks.allows(Check.STEP_NOT_REACHED, self.task.name):
+            self._pass_sleep_if_over()
+            self.leave_path(END, Check.STEP_NOT_REACHED)
+            self._require_caught_up(Check.STEP_NOT_REACHED, "it returned")
+            return
         step = self.path.expected_step()
-        if step is None or not self._may_omit_wait:
-            self.leave_path(END)
+        if step is None:
             return
         request = self.task.request
         has_followers = bool(request.callbacks or request.chain or request.chord or self.run.call.members)
         has_unfinished_calls = step.kind is StepKind.CALL and not step.has_result
-        if has_unfinished_calls or (has_followers and not self._is_sleep_over(step)):
+        is_abandoning = has_unfinished_calls or (has_followers and not self._is_sleep_over(step))
+        if is_abandoning or self.sent.has_assumed or not self._may_omit_wait:
             self.leave_path(END)
-            return
         self._leave_to_patched_worker()
-        self._report(Check.STEP_NOT_REACHED, f"returned before its wait {step.label!r}")
 
-    def leave_path(self, place: str) -> None:
-        """Note that the run cannot return to its open wait after this place. Under `strict`, raises Suspension."""
+    def _require_caught_up(self, check: Check, what: str) -> None:
+        """Fail a retried run that ends before a finished step or a recorded call. It has no wait to be held in."""
+        has_moved_on = self.has_progressed and bool(self._workflow.retry_arguments)
+        if self._workflow.open_wait is not None or has_moved_on:
+            return
+        if step := self.path.step_ahead():
+            self._fail(check, f"{what} before step {step.label!r}, which an earlier run has finished")
+        elif self.path.may_be_behind and not self.has_progressed and self.sent.has_calls_after(self.path.last_reached):
+            self._fail(check, f"{what} before a call that an earlier run has made")
+
+    def leave_path(self, place: str, check: Check = Check.WORKFLOW_CHANGED) -> None:
+        """Hold a run that cannot return to its open wait after this place, unless the app allows that.
+
+        Raises Suspension if the run is held. `check` is the one whose message names the fix.
+        """
         wait = self.path.expected
         if wait is None or self.stopped is not None:
             return
         self._leave_to_patched_worker()
-        outcome, change = self.path.held(wait, place, self.run.now())
-        if not (self._is_strict and change.forgotten_patches):
-            self._report_departure(place, wait.label)
-        if self._is_strict:
-            self._held = change
-            self._stop(outcome)
+        if not self._holds_changes:
+            return
+        outcome, self._held = self.path.held(wait, place, self.run.now(), check)
+        if not self._held.forgotten_patches:
+            self._report_departure(check, place, wait.label)
+        self._stop(outcome)
 
     def _leave_to_patched_worker(self) -> None:
         """During a rolling deploy, code without a patch would take a call that is on its new path along the old one."""
@@ -158,13 +194,17 @@ class CheckedStepLog(RetryingStepLog):
             raise Suspension
         self._pass_sleep_if_over()
         self.leave_path(REPLACEMENT)
+        self._require_caught_up(Check.WORKFLOW_CHANGED, "it called replace")
         self._check_shortened_loops()
         self._report_single_uses()
         self._check_late_undo("")
         self.pass_on_undos(replacement)
 
-    def _report_departure(self, place: str, wait: str) -> None:
-        self._report(Check.WORKFLOW_CHANGED, f"reached {place} before its wait {wait!r}")
+    def _report_departure(self, check: Check, place: str, wait: str) -> None:
+        """Every held call is also counted as a changed workflow, which is how operators' tools find its task."""
+        self._report(check, f"is held, because it reached {place} before its wait {wait!r}")
+        if check is not Check.WORKFLOW_CHANGED:
+            self._checks.on_failure(Finding(Check.WORKFLOW_CHANGED, self.task.name, place, self.run.effect.task_id))
 
     def suspend(self, step: StoredStep) -> None:
         """Also check that this is the open wait, or follows it."""
@@ -173,11 +213,12 @@ class CheckedStepLog(RetryingStepLog):
 
     # Steps
 
-    def refuse(self, error: InvalidInputError) -> None:
+    def refuse(self, error: InvalidInputError) -> InvalidInputError:
         """Let no further step begin, and keep the running one from storing a value, because it may be wrong."""
         self.refusal = self.refusal or error
         if running := current_step.get():
             self._refused[running[1].key] = error
+        return error
 
     def with_value(self, step: StoredStep, value: object) -> StoredStep:
         """Also raise a refusal that the step's function has caught."""
@@ -189,20 +230,30 @@ class CheckedStepLog(RetryingStepLog):
         name, _number = key
         is_moved = stored is not None and self.path.is_before_passed(self._positions.get(key, MAX_STEPS))
         stored_values, stored_keys = (stored.arguments, stored.argument_keys) if stored else ("", "")
-        has_other_value = self._values.is_shifted(name, arguments.values, stored_values, is_moved=is_moved)
-        has_other_key = self._keys.is_shifted(name, arguments.keys, stored_keys, is_moved=is_moved)
-        is_misplaced = self._misplaced.is_misplaced(key, arguments, stored)
-        if has_other_value or has_other_key or is_misplaced:
+        changed = self._values.shifted(name, arguments.values, stored_values, is_moved=is_moved)
+        changed |= self._keys.shifted(name, arguments.keys, stored_keys, is_moved=is_moved)
+        if self._misplaced.is_misplaced(key, arguments, stored):
             self._fail_arguments(name)
+        elif changed:
+            self._look_twice(name, changed)
 
     def _check_shortened_loops(self) -> None:
-        self._fail_arguments(self._values.take_shortened())
-        self._fail_arguments(self._keys.take_shortened())
+        for name, changed in (self._values.take_shortened(), self._keys.take_shortened()):
+            if changed:
+                self._look_twice(name, changed)
+
+    def _look_twice(self, name: str, changed: Mapping[str, str]) -> None:
+        """Fail the task if the last run had the same changed arguments, and otherwise run it again to find out."""
+        if self._checks.allows(Check.STEP_ARGUMENTS_CHANGED, self.task.name):
+            return
+        if self._second_look.confirms(name, changed):
+            self._fail_arguments(name)
+        if self._second_look.wanted:
+            self._stop(Postponed(_SECOND_LOOK, f"step {name!r} has new arguments, so the task runs once more"))
 
     def _fail_arguments(self, name: str) -> None:
-        if name:
-            detail = f"step {name!r} has a stored result, but is now called with different arguments"
-            self._fail(Check.STEP_ARGUMENTS_CHANGED, detail)
+        detail = f"step {name!r} has a stored result, but is now called with different arguments"
+        self._fail(Check.STEP_ARGUMENTS_CHANGED, detail)
 
     def note_retry(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         """Note the arguments with which the task is retried."""
@@ -222,6 +273,8 @@ class CheckedStepLog(RetryingStepLog):
 
     def check_retry(self, error: BaseException | None) -> None:
         """Check a retry that the task asks for. `_check_handled` covers the error of a step that it is handling."""
+        if self.refusal is not None:
+            raise self.refusal
         if error is None or any(map(self._handler_of, self._causes(error))):
             return
         if names := self.done_after(error):
@@ -248,41 +301,127 @@ class CheckedStepLog(RetryingStepLog):
 
     # Calls and writes outside steps
 
-    def check_call(self, what: str, *, has_id: bool) -> None:
-        """Check a call, event or signal that the task makes outside its steps. One with an id is not repeated."""
+    def send_once(self, call: Outgoing[Any]) -> Any:
+        """Make a call, event or signal, unless an earlier run has made it or the next run will."""
+        if running := current_step.get():
+            return self._send_in_step(call, running[1]) if running[1].key in self._moved_calls else call.send()
+        digest = call.digest()
+        if recorded := self.sent.take(call.what, digest, anywhere=not self.path.has_arrived):
+            return call.restore(json.loads(recorded))
+        if self.refusal is not None:
+            raise self.refusal
         if self.stopped is not None:
-            self._fail(Check.CALL_WHILE_SUSPENDING, f"{what} is made while the run ends in order to wait")
-        elif not has_id:
-            if self.path.expected and self.path.expected.follows_no_call:  # So this one came after the wait.
-                self._pass_sleep_if_over()
-            if not self._may_begin_new_step():
-                self._fail_for_call(f"{what} is made outside a step, before the wait from which it resumes")
+            return call.restore(None) if self.is_pausing() else call.send()
+        # An error from outside the steps need not have occurred in an earlier run, and nor need its handler's calls.
+        error = sys.exception()
+        is_in_new_handler = error is not None and not any(self._causes(error))
+        wait = self.path.expected
+        if wait and not (wait.follows_no_call or self.has_progressed or is_in_new_handler):
+            return self.sent.assume_made(call)
+        if not self.sent.has_raised(call.what, digest):
+            with self._lock:
+                self._check_new_call(call.what, is_in_new_handler=is_in_new_handler)
+        return self.sent.make(call, digest)
 
-    def note_loose_call(self, what: str) -> None:
-        """Note a call, event or signal outside the steps. If a step follows it, a later run could repeat it."""
-        self.path.follows_no_call = False
-        if not self._has_failed_for_call:
-            self._loose_call = self._loose_call or what
+    def _check_new_call(self, what: str, *, is_in_new_handler: bool) -> None:
+        """Hold or fail the task if a call without a record may repeat work, or may come from beyond the open wait."""
+        check = Check.CALL_OUTSIDE_STEP
+        is_repeated = self.sent.has_other(what)
+        if self._checks.allows(check, self.task.name) or (is_in_new_handler and not is_repeated):
+            return
+        if is_repeated:
+            self.sent.note_refused(what)
+            self.leave_path(f"{what} outside a step", check)
+            self._fail(check, f"an earlier run made {what} outside a step, with other arguments or in a transaction")
+        self._pass_sleep_if_over()
+        if not self._may_begin_new_step():
+            self.leave_path(f"{what} outside a step", check)
+        branch = self._numbers.branch(with_others=False)
+        if branch.is_body and not branch.has_others and (step := self.path.step_ahead()):
+            self._fail(check, f"{what} is made outside a step, before the finished step {step.label!r}")
 
-    def _check_loose_call(self, name: str, kind: StepKind) -> None:
-        """Work in an exception handler is not refused, because it may be a refund."""
-        detail = f"{self._loose_call} is made outside a step, before step {name!r}"
-        if sys.exception() is not None and kind not in {StepKind.SLEEP, StepKind.WAIT_FOR}:
-            self._report(Check.CALL_OUTSIDE_STEP, f"has a mistake: {detail}")
-        else:
-            self._fail_for_call(detail)
+    def arguments(self, key: StepKey, given: Given) -> Arguments:
+        """Also note a step whose function only makes a call."""
+        if self._workflow.sent and is_sending_method(given.function):
+            self._sending_steps.add(key)
+        return super().arguments(key, given)
 
-    def _fail_for_call(self, detail: str) -> None:
-        self._loose_call = ""
-        self._has_failed_for_call = True
-        self._fail(Check.CALL_OUTSIDE_STEP, detail)
+    def _is_moved_call(self, key: StepKey) -> bool:
+        """Note whether a new step stands where an earlier run made a call, and return whether it may run at once.
+
+        Any other function could be work that belongs after the open wait, so it may run only if that cannot skip an
+        answer, and if the task was refused for this call.
+        """
+        if not self.sent.expects_call():
+            return False
+        self._moved_calls.add(key)
+        wait = self.path.expected_step()
+        is_sleep_over = wait is not None and self._is_sleep_over(wait)
+        return key in self._sending_steps or (is_sleep_over and self.sent.expects_call(was_refused=True))
+
+    def _send_in_step(self, call: Outgoing[Any], step: StoredStep) -> Any:
+        """Skip a call that an earlier run has made outside the steps, before a release moved it into this step."""
+        if step.kind is StepKind.RUN and not call.is_in_transaction():
+            recorded = self.sent.take(call.what, call.digest(), anywhere=False) or self.sent.take_refused(call.what)
+            if recorded:
+                return call.restore(json.loads(recorded))
+        self._moved_calls.discard(step.key)
+        if step.key in self._sending_steps and not self._may_begin_new_step():
+            self.leave_path(place_of_step(*step.key))
+        return call.send()
+
+    def _note_passed(self, step: StoredStep) -> None:
+        super()._note_passed(step)
+        if step.key not in self._moved_calls or not self.sent.expects_call():  # The next step may have the next call.
+            self.sent.note_passed(step.label)
+
+    def is_pausing(self) -> bool:
+        """Return whether the run is ending early, and a later one will come to the same code.
+
+        A `finally` block then runs too soon. A cancelled task has no later run.
+        """
+        return self.stopped is not None and not self._is_revoked
+
+    @cached_property
+    def _is_revoked(self) -> bool:
+        read = partial(self.run.store.effects.relatives, [self.run.effect.task_id])
+        return any(task.is_revoked for task in retry_transient(self.run.runtime.clock, math.inf, read))
+
+    def record_caught(self) -> None:
+        """Also record the calls outside steps that a step has followed."""
+        super().record_caught()
+        self._record_sent()
+
+    def _record_sent(self) -> None:
+        with self._writing:
+            records, chunks = {}, []
+            for position, text in self.sent.take_texts():
+                record = SentRecord(position, text)
+                if len(text) > _SENT_CHARS:
+                    chunks.append(new_chunk(self.run.effect.tenant_id, text))
+                    record = SentRecord(position, chunk_id=chunks[-1].chunk_id)
+                records[self._next_record] = record
+                self._next_record += 1
+            if chunks:
+                self._store_chunks(chunks)
+            if records:
+                self._patiently(partial(self.run.store.effects.record_sent, self.run.claim, records))
+
+    def _read_sent(self) -> list[tuple[int, str]]:
+        records = [record for _number, record in sorted(self._workflow.sent.items())]
+        ids = [record.chunk_id for record in records if record.chunk_id]
+        read = partial(self.run.store.effects.chunks, ids)
+        texts = retry_transient(self.run.runtime.clock, math.inf, read, retry_denied=True) if ids else {}
+        if not texts.keys() >= set(ids):
+            raise DefinitiveError("the record of the calls outside steps is missing from the collection `chunks`")
+        return [(record.position, record.text or texts[record.chunk_id]) for record in records]
 
     def check_write(self, what: str) -> None:
         """Check a write that no earlier run has made, as a step that is not stored is checked."""
-        self.check_call(what, has_id=True)
+        if self.stopped is not None:
+            raise Suspension
         self._pass_sleep_if_over()
-        is_expected = self.path.may_repeat(what) or self._may_begin_new_step()
-        if self._is_strict and not is_expected:
+        if not (self.path.may_repeat(what) or self._may_begin_new_step()):
             self.leave_path(what)
         self.path.note_unrecorded(what)
 
@@ -314,17 +453,19 @@ class CheckedStepLog(RetryingStepLog):
                 self._check_late_undo("")
                 self._check_shortened_loops()
         if not has_returned or self.stopped is not None or self.refusal is not None:
+            if (self._held or self.refusal or self._second_look.wanted) and not self.sent.has_assumed:
+                self.sent.note_followed(self._next_position)  # Otherwise each further try would repeat them.
+            with suppress(Suspension):
+                self._record_sent()
             with suppress(Suspension):
                 self._store_kept_errors(error)
                 self.store_undos()
         if isinstance(error, RetryLater) and self.stopped is None:
-            with suppress(StrictModeError):
+            with suppress(InvalidInputError):
                 self.check_retry(error)
-        if isinstance(error, OverlapError):
-            raise error
         if error is not None and self.stopped is None:
             # Without its other stored failures, the next run could not return to its open wait.
-            self.forget_failures(error, self._repeatable if self.path.expected and self._is_strict else None)
+            self.forget_failures(error, self._repeatable if self.path.expected and self._holds_changes else None)
         elif isinstance(error, Exception):
             self.path.note_failed_branch()
         has_succeeded = has_returned and self.stopped is None and self.refusal is None
@@ -342,7 +483,15 @@ class CheckedStepLog(RetryingStepLog):
     def _with_loops(self, change: PathChange) -> PathChange:
         """Add what the next run needs in order to notice misplaced arguments."""
         unfinished = self._misplaced.unfinished_items({*self._steps, *self._calls_at_end()})
-        return replace(change, unfinished_items=unfinished, retry_arguments=self._misplaced.retry_arguments)
+        wanted = tuple(self._second_look.wanted)
+        fresh = self._second_look.fresh
+        return replace(
+            change,
+            unfinished_items=unfinished,
+            retry_arguments=self._misplaced.retry_arguments,
+            changed_arguments=None if wanted == self._workflow.changed_arguments else wanted,
+            fresh_arguments=() if fresh == set(self._workflow.fresh_arguments) else tuple(sorted(fresh)),
+        )
 
     def _calls_at_end(self) -> list[StepKey]:
         """Return the step that is stored with the run's outcome, if there is one."""
@@ -350,11 +499,8 @@ class CheckedStepLog(RetryingStepLog):
         return [new_step[1].key] if new_step else []
 
     def done_after(self, error: BaseException) -> tuple[str, ...]:
-        """Also name the steps for which the run was refused, and the check that has refused a call outside a step."""
-        check = Check.CALL_OUTSIDE_STEP
-        is_refused = self._has_failed_for_call and self._checks.refuses(check, self.task.name)
-        steps = tuple(dict.fromkeys([*self._earlier_handlers, *super().done_after(error)]))
-        return (check.id, *steps) if is_refused else steps
+        """Also name the steps for which the run was refused."""
+        return tuple(dict.fromkeys([*self._earlier_handlers, *super().done_after(error)]))
 
     def _report_single_uses(self) -> None:
         if names := self._values.single_uses() or self._keys.single_uses():

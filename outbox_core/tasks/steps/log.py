@@ -22,7 +22,7 @@ from outbox_core.tasks.sending.undos import require_undo
 from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments, Given, read_arguments
 from outbox_core.tasks.steps.errors import decode_error, encode_error
 from outbox_core.tasks.steps.models import ResultType
-from outbox_core.tasks.steps.numbers import OverlapError, StepNumbers
+from outbox_core.tasks.steps.numbers import StepNumbers
 from outbox_core.tasks.steps.outcomes import decode_result, eager_outcomes, eager_result
 from outbox_core.tasks.steps.values import encode_value
 from outbox_core.tasks.task import outbox_of
@@ -104,12 +104,16 @@ class StepLog:
 
     def number(self, name: str, options: StepOptions | None = None) -> int:
         """Count a use of a name, and return its number. That step gets the `options`."""
-        require_name(name, "a step's name")
-        self._require_outside_steps(f"step {name!r}")
-        with self._lock:
-            number = self._numbers.take(name)
-            if options is not None:
-                self._options[name, number] = options
+        try:
+            require_name(name, "a step's name")
+            self._require_outside_steps(f"step {name!r}")
+            with self._lock:
+                number = self._numbers.take(name)
+                if options is not None:
+                    self._options[name, number] = options
+        except InvalidInputError as error:
+            self.refuse(error)
+            raise
         return number
 
     def set_progress(self, value: object) -> None:
@@ -168,10 +172,15 @@ class StepLog:
             if self._closed:
                 raise Suspension(f"step {name!r} did not run, because the task's run had ended")
             if kind in WAITS and not WAITS.isdisjoint(self.in_progress):
-                raise OverlapError(f"step {name!r}: a task waits for one thing at a time; await them in turn")
+                problem = "a task waits for one thing at a time; await them in turn"
+                raise self.refuse(InvalidInputError(f"task {self.task.name}, step {name!r}: {problem}"))
             if self.output is not None:
                 self.output.end_section()
-            step = self._begin(name, number, kind, arguments)
+            try:
+                step = self._begin(name, number, kind, arguments)
+            except InvalidInputError as error:
+                self.refuse(error)
+                raise
             self.in_progress.append(kind)
         try:
             yield step
@@ -221,7 +230,9 @@ class StepLog:
         self._caught += self._raised
         self._raised.clear()
         if (name, number) not in self._known and len(self._known) >= MAX_STEPS:
-            raise InvalidInputError(f"a task has at most {MAX_STEPS} steps; continue in another with self.replace")
+            raise InvalidInputError(
+                f"task {self.task.name}: a task has at most {MAX_STEPS} steps; continue in another with self.replace"
+            )
         self._known.add((name, number))
         step = self._steps.get((name, number))
         if step is None:
@@ -255,8 +266,15 @@ class StepLog:
         value = self._typed(step, ResultType.dump, value)
         encoded = encode_value(self.task.app, self.task.serializer, f"step {step.label!r}", value)
         ended = replace(step, value=encoded, at=self.now())
-        require_room(ended, self._size)
+        self._require_room(ended)
         return ended
+
+    def _require_room(self, step: StoredStep, freed: int = 0) -> None:
+        try:
+            require_room(step, self._size - freed)
+        except InvalidInputError as error:
+            self.refuse(error)
+            raise
 
     def record_value(self, step: StoredStep, value: object) -> StoredStep:
         """Store what a step's function has returned or, if that cannot be stored, that the function has run."""
@@ -264,6 +282,7 @@ class StepLog:
             ended = self.with_value(step, value)
         except InvalidInputError as error:
             self._record(self._note_failure(replace(step, succeeded=True), error))
+            self.refuse(error)
             raise
         return self.record(ended)
 
@@ -275,6 +294,8 @@ class StepLog:
         self._failures.append((error, step))
         if not step.caught:
             self._raised.append(step)
+            if step.succeeded and isinstance(error, InvalidInputError):
+                self.refuse(error)
         raise error
 
     def _typed(self, step: StoredStep, convert: Callable[[ResultType, str, object], Any], value: object) -> Any:
@@ -286,8 +307,9 @@ class StepLog:
             self.refuse(error)
             raise
 
-    def refuse(self, error: InvalidInputError) -> None:
-        """Make an error fail the task even if the task catches it."""
+    def refuse(self, error: InvalidInputError) -> InvalidInputError:
+        """Make an error fail the task even if the task catches it, and return the error."""
+        return error
 
     def limited(self, step: StoredStep, function: Callable[..., Any]) -> Callable[..., Any]:  # noqa: ARG002 - for subclasses
         """Return a step's function under the step's time limit. As in Celery, an eager call has none."""

@@ -15,10 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Container
 
 
-class OverlapError(InvalidInputError):
-    """Steps overlap in a way that cannot be resumed. This fails the task, even if a wait has suspended it."""
-
-
 class Branch(NamedTuple):
     """The asyncio task or thread that has reached a step. `has_others` is known only for asyncio tasks."""
 
@@ -64,12 +60,12 @@ class StepNumbers:
         return self._uses[name].number if name in self._uses else 0
 
     def take(self, name: str) -> int:
-        """Return the number of this use. Raises OverlapError."""
+        """Return the number of this use. Raises InvalidInputError."""
         task = asyncio.current_task() if in_event_loop() else None
         branch = task or threading.current_thread()
         last = self._uses.get(name)
         if last is not None and not self._follows(branch, last):
-            raise OverlapError(
+            raise InvalidInputError(
                 f"step {name!r} is used in other threads, or by branches that run at the same time, so their results "
                 "could be swapped; put the item's id in the name"
             )

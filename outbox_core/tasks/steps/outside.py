@@ -1,44 +1,78 @@
-"""The calls, events and signals that a task makes outside its steps."""
+"""Give the running task a say in each call, event and signal that it makes; see `sent.py`."""
 
 from __future__ import annotations
 
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
+from celery import Task
+from celery.canvas import Signature
+
+from outbox_core.base import OutboxBase
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import assigned
 from outbox_core.tasks.current import current_attempt, current_step
+from outbox_core.tasks.sending.joining import transaction_of
+from outbox_core.tasks.steps.arguments import call_digest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from outbox_core.tasks.current import CurrentAttempt
 
-_in_run_once: ContextVar[bool] = ContextVar("outbox_in_run_once", default=False)
+_T = TypeVar("_T")
+
+_SENDING_METHODS = {"delay", "apply_async", "publish", "signal", "append"}
+_SENDING_METHODS |= {f"a{name}" for name in _SENDING_METHODS}
+
+_is_covered: ContextVar[bool] = ContextVar("outbox_is_covered", default=False)
+"""Whether the code is inside a `run_once`, or inside a call that the running task has already decided about."""
 
 
-def check_outside_step(what: str, *, has_id: bool) -> None:
-    """Check that a running task does not repeat or misplace this. May raise StrictModeError.
+class Outgoing(NamedTuple, Generic[_T]):
+    """A call, canvas, event or signal that a task is about to make."""
 
-    `what` names it, as in "a call of shop.mail".
-    """
-    if attempt := _attempt_outside_steps():
-        attempt.check_call(what, has_id=has_id)
-        attempt.note_loose_call(what)
+    what: str
+    """Its description, such as "a call of shop.mail"."""
+    identity: Callable[[], object]
+    """Returns what distinguishes it from others of that description: its chosen id, or else its arguments."""
+    send: Callable[[], _T]
+    restore: Callable[[Any], _T]
+    """Builds the result of `send` from its recorded JSON value, or a stand-in for that result from None."""
+    session: object
+
+    def digest(self) -> str:
+        """Return the hash by which later runs recognize it."""
+        return call_digest((self.what, self.identity()))
+
+    def is_in_transaction(self) -> bool:
+        """Return whether it joins a transaction, which may still be rolled back."""
+        return transaction_of(self.session, None) is not None
 
 
-def should_send(what: str, *, has_id: bool) -> bool:
-    """Call `check_outside_step`, and return False if a replay discards this."""
-    check_outside_step(what, has_id=has_id)
-    return not is_replaying()
+def is_made_by_task() -> bool:
+    """Return whether a call must go through `send_once`. It is False again while that function sends the call."""
+    return current_attempt.get() is not None and not _is_covered.get()
+
+
+def send_once(call: Outgoing[_T]) -> _T:
+    """Make a call, unless an earlier run of the task has. Raises if the task must not make it."""
+    with assigned(_is_covered, value=True):
+        result: _T = cast("CurrentAttempt", current_attempt.get()).send_once(call)
+    return result
+
+
+def is_sending_method(function: object) -> bool:
+    """Return whether a step's function does nothing but make a call, event or signal, as `mail.delay` does."""
+    owner = getattr(function, "__self__", None)
+    return isinstance(owner, Task | Signature | OutboxBase) and getattr(function, "__name__", "") in _SENDING_METHODS
 
 
 def should_revoke() -> bool:
-    """Like `should_send`, for a revocation, which a later run may repeat without harm."""
-    if attempt := _attempt_outside_steps():
-        attempt.check_call("a revocation", has_id=True)
-    return not is_replaying()
+    """Return whether to make a revocation. It needs no record, because a later run may repeat it without harm."""
+    attempt = _attempt_outside_steps()
+    return not is_replaying() and not (attempt and attempt.is_pausing())
 
 
 @contextmanager
@@ -46,10 +80,9 @@ def writing_once(name: str) -> Iterator[None]:
     """Run the function of a `run_once` that has no receipt. Like a new step, it must follow the open wait."""
     if attempt := _attempt_outside_steps():
         attempt.check_write(f"run_once {name!r}")
-    with assigned(_in_run_once, value=True):
+    with assigned(_is_covered, value=True):
         yield
 
 
 def _attempt_outside_steps() -> CurrentAttempt | None:
-    attempt = current_attempt.get()
-    return attempt if attempt is not None and current_step.get() is None and not _in_run_once.get() else None
+    return current_attempt.get() if current_step.get() is None and not _is_covered.get() else None

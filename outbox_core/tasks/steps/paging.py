@@ -29,9 +29,9 @@ class PagingStepLog(UndoingStepLog):
     def before_work(self) -> None:
         """Also refuse further work if the task has all the results that it may have."""
         if self._size + self._paged_size > MAX_RESULT_BYTES:
-            raise InvalidInputError(
-                f"the results of a task's steps are limited to {MAX_RESULT_BYTES} bytes; "
-                "return ids, or continue in another task with self.replace"
+            problem = f"task {self.task.name}: the results of a task's steps are limited to {MAX_RESULT_BYTES} bytes"
+            raise self.refuse(
+                InvalidInputError(f"{problem}; return ids, or continue in another task with self.replace")
             )
         super().before_work()
 

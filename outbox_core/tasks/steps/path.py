@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.workflows.paths import OpenWait, Patch, PathChange
 from outbox_core.engine.workflows.steps import MAX_STEPS, Wait, Workflow, wait_target
@@ -42,8 +43,11 @@ class RunPath:
         self._waiting: tuple[StoredStep, Branch] | None = None
         self._has_other_branches = False
         self._first_run_at: datetime | None = None
-        self.follows_no_call = False
-        """The value of `OpenWait.follows_no_call` for a wait that begins now."""
+        self._positions = {step.key: at for at, step in workflow.steps.items()}
+        self.last_reached = -1
+        """The highest position of an earlier run's step that this run has reached."""
+        self.has_arrived = False
+        """Whether the run has reached its open wait, or has repeated the step whose error ended an earlier run."""
 
     def first_run_at(self, started_at: datetime) -> datetime:
         """Return when the call first started, and have that stored with the next write. This run has `started_at`."""
@@ -83,6 +87,22 @@ class RunPath:
         return not any(self._workflow.steps[at].has_result for at in positions)
 
     @property
+    def may_be_behind(self) -> bool:
+        """Whether the run is still expected to reach what earlier runs have stored."""
+        return not (self.has_arrived or self._workflow.changes_accepted)
+
+    def step_ahead(self) -> StoredStep | None:
+        """Return a finished step that earlier runs have reached after all the steps that this run has reached.
+
+        A step in an exception handler does not count, because a retry that succeeds does not come to it.
+        """
+        if not self.may_be_behind:
+            return None
+        steps = self._workflow.steps
+        later = (steps[at] for at in steps if at > self.last_reached and at not in self._workflow.unreached)
+        return next((step for step in later if step.has_result and not step.in_handler), None)
+
+    @property
     def is_repeating(self) -> bool:
         """Whether the run has just taken a step's stored result, and an earlier run has gone on to further steps."""
         return self._follows_stored_result and (self.expected is not None or not self.has_passed_finished_steps())
@@ -94,6 +114,7 @@ class RunPath:
     def pass_expected(self) -> None:
         """Continue as though the run had returned to its open wait."""
         self.expected = None
+        self.has_arrived = True
 
     def may_repeat(self, place: str) -> bool:
         """Return whether the suspended run had reached a place too, without leaving a record."""
@@ -126,8 +147,14 @@ class RunPath:
         has_returned = self._workflow.open_wait is not None and self.expected is None
         if self._unreached.pop(step.key, None) is None and self._unreached and (not has_returned or self._lacks_patch):
             self._is_out_of_order = True
+        self.last_reached = max(self.last_reached, self._positions.get(step.key, -1))
         if self.is_expected(*step.key):
-            self.expected = None
+            self.pass_expected()
+
+    def note_ended(self, step: StoredStep) -> None:
+        """Note that a step has given its value or its error to the task."""
+        if step.label == self._workflow.error_step and step.key not in self._positions:
+            self.has_arrived = True
 
     def note_waiting(self, step: StoredStep, branch: Branch, *, beside_steps: bool) -> None:
         """Note that a wait has begun. It may end at once."""
@@ -213,11 +240,14 @@ class RunPath:
             change,
             open_wait=self._open_wait(),
             closes_wait=self._is_wait_stored,
+            ends_acceptance=self._workflow.changes_accepted,
             skipped_wait=self.expected.label if self.expected else "",
             unreached=unreached if self._is_unreached_known and unreached != self._workflow.unreached else None,
         )
 
-    def held(self, wait: OpenWait, place: str, now: datetime) -> tuple[Suspended, PathChange]:
+    def held(
+        self, wait: OpenWait, place: str, now: datetime, check: Check = Check.WORKFLOW_CHANGED
+    ) -> tuple[Suspended, PathChange]:
         """Return the outcome of a run that was stopped at a place, because it had not returned to this wait.
 
         During a deploy, code without a patch may have continued a call that had taken the patch's new path. The call
@@ -228,7 +258,7 @@ class RunPath:
             return Suspended(Wait(wait.target, now, received, is_held=True)), PathChange(forgotten_patches=forgotten)
         since = wait.held_since or now
         delay = min(max(now - since, _SHORTEST_HOLD), _LONGEST_HOLD)
-        held = replace(wait, claims=self._claims, held_at=place, held_since=since)
+        held = replace(wait, claims=self._claims, held_at=place, held_by=check.id, held_since=since)
         return Suspended(Wait(wait.target, now + delay, received, is_held=True)), PathChange(open_wait=held)
 
     def _change(self, ended: StoredStep | None = None) -> PathChange:
@@ -251,7 +281,7 @@ class RunPath:
             patches=tuple(self._asked),
             worker=self._worker if any(self._asked.values()) else "",
             unrecorded=tuple(self._unrecorded)[-_MAX_UNRECORDED:],
-            follows_no_call=self.follows_no_call,
+            follows_no_call=True,
         )
 
 

@@ -45,11 +45,6 @@ if TYPE_CHECKING:
 _NEVER_RETRIED = (Ignore, Reject, Retry, RetryLater, StrictModeError)
 
 
-def has_retry_steps(task: Any) -> bool:
-    """Return the task's option `retry_steps`, which is on unless it is False."""
-    return task.retry_steps is not False
-
-
 def prepare_step_retries(task: Any) -> None:
     """Let the running attempt surround the function of a task that has `autoretry_for`."""
 
@@ -165,7 +160,7 @@ class RetryingStepLog(PagingStepLog):
     def _note_failure(self, step: StoredStep, error: Exception) -> StoredStep:
         """Raise Suspension if the step will be tried again. A called task has its own retries."""
         is_own = step.key in self._options
-        if step.kind in WAITS or step.succeeded or not (is_own or has_retry_steps(self.task)):
+        if step.kind in WAITS or step.succeeded or (self.task.retry_steps is False and not is_own):
             return super()._note_failure(step, error)
         may_repeat = self._may_repeat(step)
         may_wait = may_repeat and self.now() < self.run.postponable_until(is_renewed=self.has_progressed)
@@ -236,7 +231,7 @@ class RetryingStepLog(PagingStepLog):
 
     def prepare_retry_for(self, error: BaseException) -> bool:
         """Return whether `autoretry_for` retries an error that is not final. If so, keep the answers of waits."""
-        is_retried = has_retry_steps(self.task) and self.stopped is None and not isinstance(error, _NEVER_RETRIED)
+        is_retried = self.stopped is None and not isinstance(error, _NEVER_RETRIED)
         if not (is_retried and self.options_of(None).covers(error) and self.has_retries_left(None)):
             return False
         named = list(self._causes(error)) if self._is_named(error) else []
@@ -282,8 +277,6 @@ class RetryingStepLog(PagingStepLog):
             return False
         if self._has_last_error(error):
             return True
-        if not has_retry_steps(self.task):
-            return False
         if any(step.is_last_error for step in self._causes(error)) or self.done_after(error):
             return True
         wrapped = list(wrapped_errors(error))

@@ -24,6 +24,7 @@ from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant, tenants_to_search
 from outbox_core.engine.workflows.steps import (
     DELIVER,
@@ -49,7 +50,7 @@ from outbox_core.tasks.sending.same_arguments import has_other_value
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal, text_of_signals, texts_about
-from outbox_core.tasks.steps.outside import should_send
+from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
 
 if TYPE_CHECKING:
     from outbox_core.common.checks import Checks
@@ -93,14 +94,17 @@ class SignalMethods(OutboxBase):
         runtime = self.runtime
         target: str = as_id(task_id)
         require_event_id(target, "task_id")
-        has_id = signal_id is not None
+        if is_made_by_task():
+            identity = (target, tenant, signal_id or value)
+            send = partial(self.signal, target, name, value, signal_id=signal_id, tenant=tenant, session=session)
+            return send_once(Outgoing(f"the signal {name!r}", lambda: identity, send, lambda had: had, session))
         signal_id = runtime.entropy.token() if signal_id is None else as_id(signal_id)
         require_event_id(signal_id, "signal_id")
         require_json(value, "the signal's value", runtime.limits.max_event_bytes)
         text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
         signal = Signal(signal_id, require_name(name, "a signal's name"), text)
         tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
-        if not should_send(f"the signal {name!r}", has_id=has_id):
+        if is_replaying():
             return None
         within = transaction_of(session, self)
         if within is None:

@@ -32,7 +32,6 @@ from outbox_core.engine.workflows.steps import (
     StoredStep,
     Wait,
     Workflow,
-    require_room,
     wait_target,
 )
 from outbox_core.engine.workflows.store.pages import with_pages
@@ -136,6 +135,7 @@ class StoredStepLog(StepLog):
     def _note_ended(self, step: StoredStep) -> None:
         super()._note_ended(step)
         with self._lock:
+            self.path.note_ended(step)
             if step.kind in WAITS:
                 self.path.note_passed()
             if self.is_stored(step) and not self._steps[step.key].error:
@@ -199,7 +199,7 @@ class StoredStepLog(StepLog):
 
     def _record(self, step: StoredStep) -> None:
         if step.error and not step.succeeded:
-            require_room(step, self._size)
+            self._require_room(step)
         self._patiently(lambda: self._write(step))
         self._note_stored(step)
 
@@ -237,7 +237,7 @@ class StoredStepLog(StepLog):
         value, chunks = self._patiently(encode)
         # It keeps the ids, because the tasks that have failed are undone with their caller.
         ended = replace(step.with_call_value(value), error="", children=step.children)
-        require_room(ended, self._size - step.size)
+        self._require_room(ended, freed=step.size)
         if chunks:
             self._store_chunks(chunks)
         return self.record(ended)
@@ -263,7 +263,7 @@ class StoredStepLog(StepLog):
                 if restarted := restart_call(self.run, failed, signature, transaction, replay):
                     return restarted
             waiting = start_call(self.task, self.run, step, signature)
-            require_room(waiting, self._size)
+            self._require_room(waiting)
             return waiting
 
         return self.transact(step, body, is_quick=not signature.subtask_type)
@@ -279,7 +279,7 @@ class StoredStepLog(StepLog):
         self.before_work()
         with self.running(step):
             waiting, calls = build_call(self.task, run, step, signature)
-            require_room(waiting, self._size)
+            self._require_room(waiting)
         if chunks := [chunk for call in calls for chunk in call.chunks]:
             self._patiently(partial(run.store.effects.store_chunks, chunks))
         with self._lock:

@@ -38,6 +38,8 @@ class UndoingStepLog(StoredStepLog):
         self._unwritten: dict[int, Undo] = {}
         self._late_undo = ""
         """The name of an undo that seems to follow its step, until that name is used again."""
+        self._adds_late_undos = False
+        """Whether an earlier run has stored such an undo. Refusing one now would strand a call that is under way."""
 
     def add_undo(self, name: str, signature: Any, *, on_failure: bool) -> None:
         """Add an undo for the next step of this name, unless an earlier run has."""
@@ -47,8 +49,9 @@ class UndoingStepLog(StoredStepLog):
             self._undo_uses[name] += 1
             use = self._undo_uses[name]
             steps_so_far = self._numbers.count(name)
-            if use <= steps_so_far:
-                self._late_undo = name
+            if use <= steps_so_far and not signature.immutable:
+                self._adds_late_undos |= (name, use) in self._undo_positions
+                self._late_undo = "" if self._adds_late_undos else name
             if not signature.immutable and self._newest_undos.get(name) == steps_so_far + 1:
                 raise InvalidInputError(
                     f"add_undo({name!r}): an earlier undo still waits for the next step of this name; "
@@ -79,7 +82,11 @@ class UndoingStepLog(StoredStepLog):
 
     def _add(self, undo: Undo) -> None:
         position = self._undo_positions.get((undo.name, undo.use), max(self._undos, default=-1) + 1)
-        _require_room((self._undos | {position: undo}).values())
+        try:
+            _require_room((self._undos | {position: undo}).values())
+        except InvalidInputError as error:
+            self.refuse(error)
+            raise
         self._undo_positions[undo.name, undo.use] = position
         if undo != self._undos.get(position):
             self._change_undo(position, undo)

@@ -29,7 +29,7 @@ from outbox_core.engine.workflows.chord_writes import ChordEnded, ChordStarted
 from outbox_core.engine.workflows.chords import CHECK, check_call
 from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.stand_ins import KEPT_AS
-from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Undo
+from outbox_core.engine.workflows.steps import SentRecord, Signal, StepKind, StoredStep, Undo
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,
@@ -334,6 +334,10 @@ ATTACKS: dict[str, Attack] = {
     "effects.unpage": (lambda acme, v: acme.effects.unpage(v.harness.other.effects.caller("t"), {0: _STEP}), False),
     "effects.record_progress": (
         lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_progress(v.claim, "1")),
+        True,
+    ),
+    "effects.record_sent": (
+        lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_sent(v.claim, {0: SentRecord(0, "a")})),
         True,
     ),
     "effects.record_undos": (

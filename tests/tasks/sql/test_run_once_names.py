@@ -71,7 +71,6 @@ def test_run_once_repeated_passes_in_a_retry(flows, ledger, recwarn):
 
 
 def test_receipt_arguments_changed_fires_for_the_item_that_takes_a_failed_steps_place(flows, ledger):
-    install(flows.app, strict=True)
     pending = ["a", "b"]
 
     def pay(item):
@@ -158,7 +157,6 @@ def test_a_later_run_that_gets_the_receipt_for_another_item_is_reported(flows, l
         ledger.book_once(task.request.retries)
         return task.request.retries or task.retry(countdown=0)
 
-    install(flows.app, strict=True)
     with pytest.warns(OutboxWarning, match="run_once 'book' with new arguments.*result-of-other-arguments"):
         outcome(flows, pay)
     assert ledger.count() == 1
@@ -260,7 +258,6 @@ def test_receipt_arguments_changed_fires(flows, ledger):
         flows.work()
     assert flows.result(result) == 1
 
-    install(flows.app, strict=True)
     result = task.delay(0)
     flows.work()
     with pytest.raises(StrictModeError, match=f"{CHANGED}:pay"):
@@ -273,7 +270,6 @@ def test_changed_arguments_are_found_in_eager_calls_and_batches(flows, ledger):
             ledger.book_once(call)
             call.retry(args=[1], countdown=0)
 
-    install(flows.app, strict=True)
     assert CHANGED in str(paging(flows, ledger).apply([0]).result)
     with OutboxTest(app=flows.app) as kit:
         result = flows.flow(import_pages, batch=Batch(wait=0)).delay(0)
@@ -298,7 +294,6 @@ def test_receipt_arguments_changed_passes(flows, ledger, serializer):
         return booked if run == 3 else task.retry(countdown=0)
 
     flows.app.conf.accept_content = ["json", "pickle"]
-    install(flows.app, strict=True)
     with OutboxTest(app=flows.app) as kit:
         result = flows.flow(pay, serializer=serializer).delay({})
         kit.run_to_the_end()
@@ -311,7 +306,6 @@ def test_a_plain_retry_changes_neither_large_arguments_nor_the_results_of_a_chor
         booked = ledger.book_once()
         return booked if task.request.retries else task.retry(countdown=0)
 
-    install(flows.app, strict=True)
     task = flows.flow(pay)
     task.delay("x" * size)
     chord([flows.value.s(1), flows.value.s(2)], task.s("x" * size)).delay()
@@ -321,7 +315,7 @@ def test_a_plain_retry_changes_neither_large_arguments_nor_the_results_of_a_chor
 
 
 def test_the_check_can_be_allowed(flows, ledger):
-    install(flows.app, strict=True, allow=[f"{CHANGED}:pay"])
+    install(flows.app, allow=[f"{CHANGED}:pay"])
     result = paging(flows, ledger).delay(0)
     flows.work()
     assert flows.result(result) == 1
@@ -343,7 +337,6 @@ def test_receipts_are_compatible_with_release_0_5(flows, ledger):
         ledger.admin.execute("UPDATE outbox.receipts SET result = '1'")
         return task.retry([1], countdown=0)
 
-    install(flows.app, strict=True)
     result = flows.flow(pay).delay(0)
     flows.work()
     assert flows.result(result) == ledger.count() == 1

@@ -20,7 +20,7 @@ def hang(task, request, *, looks):
 
 
 def register(app):
-    install(app, strict="0.7")
+    install(app)
     options = {"bind": True, "shared": False}
 
     @app.task(name="limited", **options)

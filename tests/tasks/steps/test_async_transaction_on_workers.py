@@ -26,7 +26,7 @@ async def lifespan():
     async with AsyncMongoClient(os.environ["OUTBOX_MONGO_URL"]) as client:
         yield client[os.environ["OUTBOX_MONGO_DB"]]
 
-install(app, lifespan=lifespan, strict="0.7")
+install(app, lifespan=lifespan)
 
 @app.task(base=DurableTask, bind=True)
 async def bill(self, place):

@@ -107,7 +107,7 @@ def test_a_restart_needs_only_the_steps_that_it_keeps(timed, options, needed):
 
 
 def test_a_call_outside_a_step_must_be_named(timed):
-    service = Service(timed, strict="0.7")
+    service = Service(timed)
     service.start(lambda step: (timed.value.delay("mail"), service.do(step, "ship")))
     counted = service.outbox.find_tasks(name="process").change("retry", **OPERATOR, dry_run=True)
     assert counted.needs_despite == service.change("retry").needs_despite == ("call-outside-step",)

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.promise("T29", "T30")
 
 @pytest.fixture
 def service(timed):
-    return Service(timed, strict="0.7")
+    return Service(timed)
 
 
 @pytest.mark.parametrize("value", ["0.6", "0.8", 0.7, "true", None, 1])
@@ -81,7 +81,7 @@ def test_a_step_may_return_results(flows):
         seen.append((one, many, nested["calls"][0]))
         step.wait_for("go")
 
-    service = Service(flows, strict="0.7")
+    service = Service(flows)
     service.start(code)
     service.signal("go")
     assert (service.state, sorted(service.done)) == ("succeeded", ["one", "three", "two"])
@@ -185,7 +185,7 @@ def test_a_call_before_a_sleep_is_not_repeated_after_the_app_selects_the_new_che
     service = Service(timed)
     with pytest.warns(OutboxWarning, match="call-outside-step"):
         service.start(lambda step: (timed.value.delay("mail"), step.sleep("trial", 10)))
-    install(timed.app, strict="0.7")
+    install(timed.app)
     kit.run_for(20)
     assert (service.state, service.done) == ("failed", ["mail"])
 
@@ -249,7 +249,7 @@ LOOPS = {
 
 @pytest.mark.parametrize(("item", "fails_in_step"), LOOPS.values(), ids=LOOPS)
 def test_a_loop_whose_items_have_shifted_fails(flows, item, fails_in_step):
-    service = Service(flows, strict="0.7", **RETRIES)
+    service = Service(flows, **RETRIES)
     service.start(collecting(service, item, fails_in_step=fails_in_step))
     assert (service.state, service.done) == ("failed", [1, 2, 3])
     assert "step-arguments-changed:process" in service.error
@@ -285,7 +285,7 @@ def test_a_correct_loop_passes(timed, argument):
         if fails:
             raise ConnectionError
 
-    service = Service(timed, strict="0.7", **RETRIES)
+    service = Service(timed, **RETRIES)
     service.start(code)
     assert service.state == "succeeded"
 
@@ -315,14 +315,14 @@ def test_times_that_differ_between_the_items_identify_them(timed):
         if not first:
             raise ConnectionError
 
-    service = Service(timed, strict="0.7", **RETRIES)
+    service = Service(timed, **RETRIES)
     service.start(code)
     assert "step-arguments-changed:process" in service.error
 
 
 @pytest.mark.parametrize(("name", "pages", "state"), [("import", [1], "failed"), ("import {}", [1, 2], "succeeded")])
 def test_a_retry_may_not_pass_its_new_argument_to_a_finished_step(flows, name, pages, state):
-    install(flows.app, strict="0.7")
+    install(flows.app)
 
     def load(self, source, page=1):
         self.step.run("open", str, source)

@@ -28,7 +28,7 @@ class Bank:
     def __init__(self, app, kit):
         self.app = app
         self.kit = kit
-        self.outbox = install(app, durable=["*"], strict="0.7")
+        self.outbox = install(app, durable=["*"])
         self.times = defaultdict(list)
 
     def request(self, name, failures=ALWAYS, error=ConnectionError):
@@ -393,7 +393,7 @@ def test_a_time_limit_cancels_one_attempt_of_an_async_function(bank):
 
 
 def test_faults_use_a_steps_own_errors_and_use_up_its_retries_only_on_request(app):
-    install(app, durable=["*"], strict="0.7")
+    install(app, durable=["*"])
     seen = []
 
     @type(app).task(app, name="pay", bind=True, shared=False)

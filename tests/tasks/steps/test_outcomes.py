@@ -16,7 +16,7 @@ class DeclinedError(Exception):
 
 @pytest.fixture
 def service(flows):
-    return Service(flows, strict="0.7", autoretry_for=(Exception,), default_retry_delay=0)
+    return Service(flows, autoretry_for=(Exception,), default_retry_delay=0)
 
 
 @pytest.fixture

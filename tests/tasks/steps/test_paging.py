@@ -29,7 +29,7 @@ def _small_pages(monkeypatch):
 
 @pytest.fixture
 def service(flows):
-    return Service(flows, strict="0.7")
+    return Service(flows)
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_another_process_repeats_no_step(service, forget_cache):
 
 
 def test_an_async_task_passes_each_kind_of_step(flows):
-    service = Service(flows, strict="0.7", is_async=True)
+    service = Service(flows, is_async=True)
 
     def negate(item):
         return flows.do(-item)
@@ -126,7 +126,7 @@ def test_one_changed_item_in_a_page_is_noticed(service, shape):
 
 
 def test_a_paged_step_that_gets_the_item_of_the_failed_one_is_noticed(flows):
-    service = Service(flows, strict="0.7", autoretry_for=(OSError,), default_retry_delay=0)
+    service = Service(flows, autoretry_for=(OSError,), default_retry_delay=0)
     orders = iter([ITEMS, [1, 12, *ITEMS[2:]]])
 
     def ship(line):
@@ -281,7 +281,7 @@ def test_pages_last_as_long_as_their_task(service):
 
 
 def test_a_short_retention_deletes_the_pages(flows):
-    service = Service(flows, strict="0.7", keep_for="1h")
+    service = Service(flows, keep_for="1h")
     service.start(loop(service, then=lambda _step: None))
     long_ago = service.outbox.store.maintenance.now() - timedelta(hours=2)
     assert chunks(service).count_documents({}) == 2

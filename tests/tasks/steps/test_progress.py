@@ -14,7 +14,7 @@ pytestmark = pytest.mark.promise("T12")
 
 @pytest.fixture
 def service(flows):
-    return Service(flows, strict="0.7")
+    return Service(flows)
 
 
 def read(service):

@@ -35,7 +35,7 @@ def gateway():
 
 
 def serving(flows, **options):
-    return Service(flows, **{"strict": "0.7", **RETRIES, **options})
+    return Service(flows, **{**RETRIES, **options})
 
 
 def saga(gateway, failures, error=ConnectionError):
@@ -87,7 +87,7 @@ def test_the_options_decide_how_often_a_step_is_tried_before_the_fallback(timed,
 def test_autoretry_for_from_an_annotation_retries_steps(timed, gateway):
     timed.app.conf.task_annotations = {"process": RETRIES}
     vars(timed.app).pop("annotations", None)
-    service = Service(timed, strict="0.7")
+    service = Service(timed)
     service.start(saga(gateway, 1))
     assert (service.state, gateway.tries) == ("succeeded", {"ship": 2})
 

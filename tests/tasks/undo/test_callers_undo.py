@@ -13,7 +13,7 @@ pytestmark = pytest.mark.promise("T32")
 class Shop:
     def __init__(self, app):
         self.app = app
-        self.outbox = install(app, strict="0.7")
+        self.outbox = install(app)
         self.ledger = []
         self.release = self.define("release", lambda _self, what="call": self.ledger.append(f"undo {what}"))
         self.job = self.define("job", self._job)

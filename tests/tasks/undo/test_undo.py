@@ -22,7 +22,7 @@ class Trips(Service):
     """`undone` has the name and the step's result of each undo that has run."""
 
     def __init__(self, flows, **options):
-        super().__init__(flows, **{"strict": "0.7", "throws": (DeclinedError,), **options})
+        super().__init__(flows, **{"throws": (DeclinedError,), **options})
         self.undone = []
         self.undo = self.define("release", self._release)
 

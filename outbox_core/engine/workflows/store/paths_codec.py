@@ -10,7 +10,11 @@ from outbox_core.engine.workflows.paths import OPEN_WAIT
 if TYPE_CHECKING:
     from outbox_core.engine.workflows.paths import OpenWait, PathChange
 
-RUN_NOTES = ("first_run_at", "unfinished_items", "retry_arguments", "step_retries", "progress")
+CHANGES_ACCEPTED = "changes_accepted"
+RUN_NOTES = (
+    "first_run_at", "unfinished_items", "retry_arguments", "changed_arguments", "fresh_arguments", "sent",
+    CHANGES_ACCEPTED, "step_retries", "progress",
+)  # fmt: skip
 PATH_FIELDS = (OPEN_WAIT, "patches", "skipped_wait", "unreached", *RUN_NOTES)
 
 _IS_CURRENT = {"$eq": [f"${OPEN_WAIT}.claims", {"$ifNull": ["$claims", 0]}]}
@@ -48,6 +52,12 @@ def path_values(change: PathChange) -> dict[str, Any]:
         values["unfinished_items"] = list(map(list, change.unfinished_items))
     if change.retry_arguments:
         values["retry_arguments"] = list(change.retry_arguments)
+    if change.changed_arguments is not None:
+        values["changed_arguments"] = list(map(list, change.changed_arguments)) or None
+    if change.fresh_arguments:
+        values["fresh_arguments"] = list(map(list, change.fresh_arguments))
+    if change.ends_acceptance:
+        values[CHANGES_ACCEPTED] = None
     if change.step_retries is not None:
         values["step_retries"] = list(map(list, change.step_retries)) or None
     return values | {name: value for name in ("retries_base", "progress") if (value := getattr(change, name))}
@@ -56,6 +66,12 @@ def path_values(change: PathChange) -> dict[str, Any]:
 def path_fields(change: PathChange) -> dict[str, Any]:
     """Return `path_values` as the fields of a pipeline."""
     return {name: "$$REMOVE" if value is None else {"$literal": value} for name, value in path_values(change).items()}
+
+
+def sent_before(position: int) -> dict[str, Any]:
+    """Return the field of a pipeline that keeps only the records of the calls that preceded the step at a position."""
+    kept = {"$filter": {"input": {"$objectToArray": "$sent"}, "cond": {"$lte": ["$$this.v.position", position]}}}
+    return {"sent": {"$cond": [{"$eq": [{"$type": "$sent"}, "object"]}, {"$arrayToObject": kept}, "$$REMOVE"]}}
 
 
 def _wait_document(wait: OpenWait) -> dict[str, Any]:

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.workflows.pages import Ranges
     from outbox_core.engine.workflows.paths import PathChange
-    from outbox_core.engine.workflows.steps import Signal, StoredStep
+    from outbox_core.engine.workflows.steps import SentRecord, Signal, StoredStep
 
 INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "replacement", "revoked")
 
@@ -81,6 +81,9 @@ class StepWrites(EffectCollections):
 
     def record_progress(self, claim: Claim, text: str) -> None:
         self._write_in_run(claim, {"$set": {"progress": text}})
+
+    def record_sent(self, claim: Claim, records: Mapping[int, SentRecord]) -> None:
+        self._write_in_run(claim, {"$set": {f"sent.{number}": dict(vars(one)) for number, one in records.items()}})
 
     def _write_in_run(
         self, claim: Claim, update: Mapping[str, Any] | list[dict[str, Any]], transaction: Transaction | None = None

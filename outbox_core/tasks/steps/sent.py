@@ -1,0 +1,246 @@
+"""The record of the calls, events and signals that a workflow has made outside its steps.
+
+Code outside the steps runs again each time that the workflow resumes. A call is therefore recorded once a step follows
+it, and later runs skip it. One that only a retry or the task's end follows is not recorded, so a task without steps
+stores nothing.
+
+A record is a line with the call's place, a hash of its arguments and the JSON of its result. The place says which task
+was called after which step. It tells a call whose arguments have changed from a new call of the same task elsewhere.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+import threading
+from collections import defaultdict, deque
+from contextvars import ContextVar
+from dataclasses import astuple, dataclass, field
+from itertools import islice
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from celery.result import ResultBase
+
+from outbox_core.tasks.sending.block import current_batch
+from outbox_core.tasks.steps.arguments import short_hash
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from outbox_core.tasks.sending.block import TaskBlock
+    from outbox_core.tasks.steps.outside import Outgoing
+
+_LINES_PER_TEXT = 10_000
+_HASH_CHARS = 8
+
+_ANY_ARGUMENTS = "any"
+"""In place of the hash, for a call that an earlier release has made without a record."""
+_IN_TRANSACTION = "transaction"
+"""In place of the hash, for a call that may have been rolled back. No call matches it."""
+_REFUSED = "refused"
+"""In place of the hash, to say that a run was refused for calling with other arguments at this place."""
+_RAISED = "raised"
+"""In place of the result, for a call that has raised. A later run may try it again."""
+
+_last_step: ContextVar[tuple[object, str]] = ContextVar("outbox_last_step", default=(None, ""))
+"""A token of the run, and the label of the step that the current branch has last passed."""
+
+
+class _Place(NamedTuple):
+    """`after` and `what` are hashes of the preceding step's label, and of the description of the call."""
+
+    after: str
+    in_handler: bool
+    what: str
+
+
+@dataclass
+class _Section:
+    """The calls that a run has made between two steps."""
+
+    lines: io.StringIO = field(default_factory=io.StringIO)
+    buffered: deque[tuple[TaskBlock, _Place, str, object]] = field(default_factory=deque)
+    """The calls that a batch may not have stored yet, each with its hash and its result."""
+    has_assumed: bool = False
+    """Whether a call was skipped on the assumption that an earlier release has made it."""
+
+    def add(self, place: _Place, digest: str, result: str = "null") -> None:
+        self.lines.write(f"{place.after} {place.in_handler:d} {place.what} {digest} {result}\n")
+
+    def add_stored(self) -> None:
+        """Add the lines of the buffered calls that are stored by now. A merged call has its final id only then."""
+        while self.buffered and self.buffered[0][0].is_stored:
+            _block, place, digest, result = self.buffered.popleft()
+            self.add(place, digest, _as_json(result))
+
+
+def _as_json(result: Any) -> str:
+    return json.dumps(result.as_tuple() if isinstance(result, ResultBase) else result, default=astuple)
+
+
+class SentCalls:
+    """The records of earlier runs that this run has not matched yet, and the calls that it has made. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._token = object()
+        self._unmatched: dict[_Place, dict[str, deque[str]]] = {}
+        """The results of the recorded calls, by their place and hash."""
+        self._positions: dict[_Place, int] = {}
+        """The position of the step that has followed each place."""
+        self._raised: set[tuple[_Place, str]] = set()
+        self._refused: set[_Place] = set()
+        self._section: _Section | None = None
+        self._followed: list[tuple[int, _Section]] = []
+        """The sections to store, each with the position of the step that has followed it."""
+
+    # The calls of earlier runs
+
+    def load(self, texts: Iterable[tuple[int, str]]) -> None:
+        """Read the stored records. Each text comes with the position of the step that has followed its calls."""
+        unmatched: dict[_Place, dict[str, deque[str]]] = defaultdict(lambda: defaultdict(deque))
+        for position, text in texts:
+            for line in text.splitlines():
+                after, in_handler, what, digest, result = line.split(" ", 4)
+                place = _Place(after, in_handler == "1", what)
+                if digest == _REFUSED:
+                    self._refused.add(place)
+                elif result == _RAISED:
+                    self._raised.add((place, digest))
+                else:
+                    unmatched[place][digest].append(result)
+                    self._positions[place] = position
+        self._unmatched = dict(unmatched)
+
+    def _place(self, what: str) -> _Place:
+        token, label = _last_step.get()
+        after = short_hash(label if token is self._token else "", _HASH_CHARS)
+        return _Place(after, sys.exception() is not None, short_hash(what, _HASH_CHARS))
+
+    def take(self, what: str, digest: str, *, anywhere: bool) -> str | None:
+        """Return the JSON of a recorded call's result, or None if this call has no record.
+
+        With `anywhere`, the record may be of another place, because a release can add or remove the preceding step.
+        """
+        place = self._place(what)
+        with self._lock:
+            if (result := self._take(place, digest) or self._take(place, _ANY_ARGUMENTS)) or not anywhere:
+                return result
+            others = (one for one, results in self._unmatched.items() if digest in results)
+            return self._take(next(others, place), digest)
+
+    def take_refused(self, what: str) -> str | None:
+        """Like `take`, for a call with other arguments that was refused, and has since been moved into a step."""
+        place = self._place(what)
+        with self._lock:
+            digests = (one for one in self._unmatched.get(place, ()) if one != _IN_TRANSACTION)
+            return self._take(place, next(digests, "")) if place in self._refused else None
+
+    def _take(self, place: _Place, digest: str) -> str | None:
+        results = self._unmatched.get(place, {})
+        if digest not in results:
+            return None
+        result = results[digest].popleft()
+        if not results[digest]:
+            del results[digest]
+        if not results:
+            del self._unmatched[place]
+        return result
+
+    def has_raised(self, what: str, digest: str) -> bool:
+        """Return whether an earlier run has tried this call, and got an error."""
+        return (self._place(what), digest) in self._raised
+
+    def has_other(self, what: str) -> bool:
+        """Return whether an earlier run has made such a call here that this run has not matched."""
+        return self._place(what) in self._unmatched
+
+    def expects_call(self, *, was_refused: bool = False) -> bool:
+        """Return whether an earlier run has made an unmatched call here, and optionally whether one was refused."""
+        after = self._place("").after
+        with self._lock:
+            return any(one.after == after and (one in self._refused or not was_refused) for one in self._unmatched)
+
+    def has_calls_after(self, position: int) -> bool:
+        """Return whether an unmatched call has followed the step at a position, other than in an exception handler."""
+        with self._lock:
+            return any(self._positions[one] > position and not one.in_handler for one in self._unmatched)
+
+    # The calls of this run
+
+    def make(self, call: Outgoing[Any], digest: str) -> Any:
+        """Make a call, and return its result."""
+        place = self._place(call.what)
+        try:
+            result = call.send()
+        except BaseException:
+            with self._lock:
+                self._open_section().add(place, digest, _RAISED)
+            raise
+        is_in_transaction = call.is_in_transaction()
+        with self._lock:
+            section = self._open_section()
+            if is_in_transaction:
+                section.add(place, _IN_TRANSACTION)
+            elif block := current_batch.get():
+                section.buffered.append((block, place, digest, result))
+                section.add_stored()
+            else:
+                section.add(place, digest, _as_json(result))
+        return result
+
+    def assume_made(self, call: Outgoing[Any]) -> Any:
+        """Skip a call that an earlier release has probably made, and return a stand-in for its result."""
+        result = call.restore(None)
+        with self._lock:
+            section = self._open_section()
+            section.add(self._place(call.what), _ANY_ARGUMENTS, _as_json(result))
+            section.has_assumed = True
+        return result
+
+    def note_refused(self, what: str) -> None:
+        """Note that a call was not made, because an earlier run has made it with other arguments."""
+        place = self._place(what)
+        with self._lock:
+            if place not in self._refused:
+                self._open_section().add(place, _REFUSED)
+
+    def _open_section(self) -> _Section:
+        self._section = self._section or _Section()
+        return self._section
+
+    @property
+    def has_new_calls(self) -> bool:
+        """Whether the run has made a call that no step has followed yet."""
+        return self._section is not None
+
+    @property
+    def has_assumed(self) -> bool:
+        """Whether the run has skipped a call without a record, and no stored step has confirmed that since."""
+        return self._section is not None and self._section.has_assumed
+
+    def note_followed(self, position: int) -> None:
+        """Have the new calls recorded, because the step at this position follows them."""
+        with self._lock:
+            if self._section is not None:
+                self._followed.append((position, self._section))
+                self._section = None
+
+    def note_passed(self, label: str) -> None:
+        """Note that the current branch has passed a step."""
+        _last_step.set((self._token, label))
+
+    def take_texts(self) -> Iterator[tuple[int, str]]:
+        """Yield the records to store, as `load` reads them. A call that a batch still holds is left for later."""
+        with self._lock:
+            followed, self._followed = self._followed, []
+            for position, section in followed:
+                section.buffered = deque(sorted(section.buffered, key=lambda call: not call[0].is_stored))
+                section.add_stored()
+                if section.buffered:
+                    self._followed.append((position, _Section(buffered=section.buffered)))
+        for position, section in followed:
+            section.lines.seek(0)
+            while text := "".join(islice(section.lines, _LINES_PER_TEXT)):
+                yield position, text
