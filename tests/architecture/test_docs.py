@@ -141,7 +141,7 @@ def test_an_api_page_begins_with_a_sentence_for_each_name(document: Path) -> Non
 def test_the_guides_and_references_name_no_release() -> None:
     """A note about an earlier release belongs in docs/upgrading.md."""
     pages = [page for page in ROOT.glob("docs/**/*.md") if page.name not in PAGES_ABOUT_RELEASES]
-    pages = [page for page in pages if not page.name.endswith("-api.md")]  # Docstrings explain `strict="0.7"`.
+    pages = [page for page in pages if not page.name.endswith("-api.md")]  # These are generated from docstrings.
     assert [(page, number) for page in pages for number in RELEASE_NUMBER.findall(prose(page))] == []
     assert RELEASE_NUMBER.search(prose(ROOT / "docs/upgrading.md"))
 

@@ -13,6 +13,7 @@ from outbox_core.common.check_catalogue import Check, Response
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.checks.installed import doctors_checks, installed
+from tests.checks.test_reports import define, override
 from tests.manual.checks_page import PAGE, generated_page
 
 pytestmark = pytest.mark.promise("T29")
@@ -67,14 +68,11 @@ def test_a_false_value_is_the_default(make_shop, strict):
 
 @pytest.mark.parametrize(("strict", "status"), [(False, "warning"), (True, "error")])
 def test_doctor_treats_the_warnings_of_checks_as_errors_with_strict(app_settings, strict, status):
-    def work(): ...
-
-    with installed(app_settings) as app:
-        with pytest.warns(OutboxWarning, match="unknown-option:work"):
-            app.task(name="work", shared=False, lazy=False, concurency=1)(work)
-        app.outbox.runtime.checks.configure(strict=strict, allow=())
+    override(app_settings)
+    with installed(app_settings, strict=strict) as app:
+        define(app, rate_limit="2/s")
         assert doctors_checks(app.outbox).status == status
-        install(app, allow=["unknown-option:work"])
+        install(app, allow=["stale-override:sync"])
         assert doctors_checks(app.outbox) is None
 
 

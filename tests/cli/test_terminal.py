@@ -138,7 +138,7 @@ def test_every_table_is_readable_at_80_columns(app):
     app.outbox.boards(TENANT).create_card(BOARD, title=title, card_id=UUID, labels=["billing", "needs-triage"])
     app.outbox.schedule(TENANT, "nightly-revenue-report", "30 6 * * mon-fri", timezone="America/Argentina/Buenos_Aires")
     piped(f"pause subscription {T} {SUBSCRIPTION} --by ann --why incident-2041")
-    piped(f"ingest {DELIVERIES} {T}")
+    piped(f"ingest {DELIVERIES} {T} --verified")
     app.outbox.drain_tenant(TENANT)
     commands = {
         "effects list": [NAME, f"default|#task|{UUID}", "\\u202eorder\\u200f"],
@@ -150,7 +150,7 @@ def test_every_table_is_readable_at_80_columns(app):
         "stats": ["default"],
         f"stats {T}": [TENANT],
         f"audit {T}": [TENANT],
-        f"ingest {DELIVERIES} {T}": ["duplicates"],
+        f"ingest {DELIVERIES} {T} --verified": ["duplicates"],
         "paused": [TENANT, SUBSCRIPTION],
         f"subscriptions list {T}": [SUBSCRIPTION],
         f"schedules list {T}": ["nightly-revenue-report", "America/Argentina/Buenos_Aires"],
