@@ -58,7 +58,7 @@ def test_every_setting_is_documented_with_its_default() -> None:
     for limit in dataclasses.fields(Limits):
         text = shown[f"OUTBOX_{limit.name.upper()}"]
         parse = {timedelta: parse_duration, int: parse_count, bool: {"on": True, "off": False}.get}
-        assert limit.default == parse[type(limit.default)](text)
+        assert limit.default == (None if text == "unset" else parse[type(limit.default)](text))
     settings = Settings.model_construct()
     assert shown["OUTBOX_MONGO_URL"] == settings.mongo_url.get_secret_value()
     assert shown["OUTBOX_BROKER_URL"] == settings.broker_url.get_secret_value()
@@ -144,6 +144,12 @@ def test_the_guides_and_references_name_no_release() -> None:
     pages = [page for page in pages if not page.name.endswith("-api.md")]  # These are generated from docstrings.
     assert [(page, number) for page in pages for number in RELEASE_NUMBER.findall(prose(page))] == []
     assert RELEASE_NUMBER.search(prose(ROOT / "docs/upgrading.md"))
+
+
+def test_only_the_page_of_checks_describes_strict() -> None:
+    pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
+    pages = [page for page in pages if page.name not in PAGES_ABOUT_RELEASES and not page.name.endswith("-api.md")]
+    assert [page.name for page in pages if re.search(r"`strict|strict=", page.read_text("utf-8"))] == ["checks.md"]
 
 
 def test_every_page_is_in_the_menu_of_the_site() -> None:

@@ -46,7 +46,7 @@ def run(code, **names):
 def run_with_app(code, **names):
     """Run a program that leaves out its app."""
     app = Celery("shop")
-    run(code, app=app, outbox=install(app, durable=["shop.*"], strict="0.7"), DurableTask=DurableTask, **names)
+    run(code, app=app, outbox=install(app, durable=["shop.*"]), DurableTask=DurableTask, **names)
 
 
 def rounds(**options):

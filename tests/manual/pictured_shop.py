@@ -12,7 +12,7 @@ from tests.waiting import wait_until
 
 app = Celery("shop", backend="outbox")
 app.conf.task_routes = {"shop.send_*": {"queue": "mail"}}
-outbox = install(app, durable=["shop.*"], strict="0.7")
+outbox = install(app, durable=["shop.*"])
 PLACED = Match(types=["order.placed"])
 
 

@@ -19,7 +19,7 @@ from outbox_core import install
 from outbox_core.testing import OutboxTest
 
 app = Celery("assistant")
-outbox = install(app, durable=["*"], strict="0.7")
+outbox = install(app, durable=["*"])
 responses = []
 asked = []
 

@@ -1,4 +1,4 @@
-"""The programs of the manual and the examples use `strict="0.7"`, and `with_faults` finds no mistake in them."""
+"""The programs of the manual and the examples use the default settings, and `with_faults` finds no mistake in them."""
 
 import ast
 import os
@@ -12,8 +12,6 @@ from tests.manual.fault_scenarios import SCENARIOS
 from tests.manual.programs import ROOT, all_programs, programs_of, workflows
 
 WORKFLOWS = list(workflows())
-GRADUAL_MIGRATION = "docs/how-to/migrate.md"
-"""This page adds `strict` in its last step."""
 
 WITH_OWN_TESTS = {
     ("docs/how-to/flow-control.md", "import_document"),
@@ -29,14 +27,15 @@ test_testing.py run them."""
 WITH_MONGODB = {("docs/how-to/transactions.md", "fulfil"), ("docs/how-to/cancel.md", "answer")}
 
 
-def test_each_program_selects_the_newest_checks():
+def test_no_program_passes_strict():
     installs = [
         (path, ast.unparse(node))
         for path, _position, tree in all_programs()
         for node in ast.walk(tree)
         if isinstance(node, ast.Call) and ast.unparse(node.func) in {"install", "outbox_core.install"}
     ]
-    assert {path for path, call in installs if "strict='0.7'" not in call} == {GRADUAL_MIGRATION}
+    assert installs
+    assert [path for path, call in installs if "strict" in call] == []
 
 
 def test_each_workflow_has_a_scenario():

@@ -17,7 +17,7 @@ from outbox_core import install
 from outbox_core.testing import OutboxTest
 
 app = Celery("shop", broker="memory://")
-outbox = install(app, durable=["shop.*"], strict="0.7")
+outbox = install(app, durable=["shop.*"])
 webhook_secrets = MongoClient(os.environ["OUTBOX_MONGO_URL"])[f"shop_{uuid.uuid4().hex}"].secrets
 
 @app.task(name="shop.pay", bind=True)

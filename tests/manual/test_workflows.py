@@ -2,6 +2,7 @@
 
 import ast
 import re
+import textwrap
 from datetime import timedelta
 from pathlib import Path
 from unittest.mock import Mock
@@ -9,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from celery import Celery
 
-from outbox_core import Match, OutboxWarning, install
+from outbox_core import Match, install
 from outbox_core.common.check_catalogue import Check
 from outbox_core.tasks.steps.api import Steps
 from outbox_core.testing import OutboxTest
@@ -56,7 +57,7 @@ def app():
 
 def define(app, containing, **names):
     """Run one example of the guide, and return the names that it has defined."""
-    install(app, durable=["guide.*"], strict="0.7")
+    install(app, durable=["guide.*"])
     names |= {"__name__": "guide", "app": Mock(task=lambda **options: app.task(shared=False, **options))}
     exec(example("how-to/steps.md", containing), names)  # noqa: S102 - the manual's own code
     return names
@@ -108,46 +109,97 @@ def test_the_test_in_the_guide_passes(app):
     names["test_an_order_is_charged_and_shipped_once"]()
 
 
-def test_the_guide_cancels_a_workflow_on_an_event(app):
-    outbox = install(app, durable=["guide.*"], strict="0.7")
+@pytest.fixture
+def renders_after(app):
+    """Return a function that publishes (tenant, kind, video) events, and returns the resulting renders."""
+    outbox = install(app, durable=["guide.*"])
+    released = []
+
+    @app.task(name="guide.release", shared=False)
+    def release(video_id):
+        released.append(video_id)
 
     @app.task(name="guide.render", bind=True, shared=False)
-    def render(self, _video_id):
+    def render(self, video_id):
+        self.step.add_undo("rendered", release.si(video_id))
         self.step.wait_for("rendered")
 
     names = {"__name__": "guide", "Match": Match, "outbox": outbox, "render": render}
     names["app"] = Mock(task=lambda **options: app.task(shared=False, lazy=False, **options))
     exec(example("how-to/cancel.md", "def start_or_cancel"), names)  # noqa: S102 - the manual's own code
+
+    def publish(*events):
+        with OutboxTest(app=app) as test:
+            for tenant, kind, video in events:
+                outbox.publish(f"video.{kind}", {}, subject=video, tenant=tenant)
+                test.run_for("1m")
+            test.assert_delivered("guide.start_or_cancel", times=len(events))
+            renders = sorted(
+                (task.tenant_id, task.tags["video"], task.state) for task in outbox.find_tasks(name=render.name)
+            )
+        assert sorted(released) == sorted(video for _, video, state in renders if state == "cancelled")
+        return renders
+
+    return publish
+
+
+def test_the_guide_cancels_every_render_of_the_deleted_video_and_no_other(renders_after):
+    events = [("uploaded", "a"), ("uploaded", "a"), ("uploaded", "b"), ("deleted", "a"), ("deleted", "unknown")]
+    assert renders_after(*(("acme", *event) for event in events)) == [
+        ("acme", "a", "cancelled"),
+        ("acme", "a", "cancelled"),
+        ("acme", "b", "suspended"),
+    ]
+
+
+def test_the_guide_renders_a_video_that_is_uploaded_again_after_its_deletion(renders_after):
+    events = [("acme", kind, "a") for kind in ("uploaded", "deleted", "uploaded")]
+    assert renders_after(*events) == [("acme", "a", "cancelled"), ("acme", "a", "suspended")]
+
+
+@pytest.mark.parametrize(("deleting", "other"), [("acme", "globex"), ("acme", "default"), ("default", "acme")])
+def test_the_guide_leaves_the_render_of_another_tenant_alone(renders_after, deleting, other):
+    renders = renders_after((deleting, "uploaded", "a"), (other, "uploaded", "a"), (deleting, "deleted", "a"))
+    assert set(renders) == {(deleting, "a", "cancelled"), (other, "a", "suspended")}
+
+
+def function_from(code, **names):
+    """Return a task's function with this body."""
+    names["__name__"] = "guide"
+    exec(f"def body(self, order_id):\n{textwrap.indent(code, '    ')}", names)  # noqa: S102 - the manual's own code
+    return names["body"]
+
+
+def test_the_handler_in_the_upgrade_notes_sees_the_first_error(app):
+    install(app, durable=["guide.*"])
+    pay, look_up = Mock(side_effect=ConnectionError), Mock(return_value="paid")
+    body = function_from(example("upgrading.md", "look_up_payment"), pay=pay, look_up_payment=look_up)
+    task = app.task(name="guide.pay", bind=True, shared=False, autoretry_for=(ConnectionError,))(body)
     with OutboxTest(app=app) as test:
-        for kind, video in (("uploaded", 1), ("uploaded", 2), ("deleted", 1)):
-            outbox.publish(f"video.{kind}", {}, subject=video)
-        test.run_for("1m")
-        assert [outbox.progress(f"render-{video}").state for video in (1, 2)] == ["cancelled", "suspended"]
+        result = task.delay(17)
+        test.run_to_the_end()
+        assert (result.state, pay.call_count, look_up.call_count) == ("SUCCESS", 1, 1)
 
 
-@pytest.mark.parametrize(("is_patched", "state"), [(True, "SUCCESS"), (False, "FAILURE")])
-def test_the_patch_in_the_upgrade_notes_saves_a_waiting_call(app, findings_file, is_patched, state):
-    install(app, durable=["guide.*"], strict=True)
-    sent = []
-    code = 'mail.apply_async((order_id,), task_id=f"mail-{order_id}"); self.step.sleep("trial", "14d")'
+def test_the_patch_in_the_upgrade_notes_lets_a_suspended_call_finish_and_a_new_one_return(app):
+    install(app, durable=["guide.*"])
+    charged, shipped = [], []
+    names = {"is_charged": charged.__contains__, "charge": charged.append, "ship": shipped.append}
+    steps = """
+self.step.run("charge", charge, order_id)
+self.step.sleep("pack", "1d")
+self.step.run("ship", ship, order_id)
+"""
+    release = function_from(f"if is_charged(order_id):\n    return\n{steps}", **names)
 
-    @app.task(name="guide.mail", shared=False)
-    def mail(order_id):
-        sent.append(order_id)
-
-    @app.task(name="guide.remind", bind=True, shared=False)
-    def remind(self, order_id):
-        exec(code, {"self": self, "mail": mail, "order_id": order_id})  # noqa: S102 - the manual's own code
+    @app.task(name="guide.fulfil", bind=True, shared=False)
+    def fulfil(self, order_id):
+        release(self, order_id)
 
     with OutboxTest(app=app) as test:
-        result = remind.delay(17)
-        with pytest.warns(OutboxWarning, match="call-outside-step"):
-            test.drain_and_run_all()
-        findings_file.unlink()  # The warning is about the code before the upgrade.
-        if is_patched:
-            code = example("upgrading.md", "mail-in-step")
-        install(app, strict="0.7")
-        test.run_for("15d")
-        assert result.state == state
-    if is_patched:
-        assert sent == [17]
+        suspended = fulfil.delay(17)
+        test.drain_and_run_all()
+        release = function_from(example("upgrading.md", "read-in-step") + steps, **names)
+        repeated = fulfil.delay(17)
+        test.run_for("2d")
+        assert (suspended.state, repeated.state, charged, shipped) == ("SUCCESS", "SUCCESS", [17], [17])
