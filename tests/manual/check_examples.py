@@ -131,13 +131,13 @@ EXAMPLES = {
         confirm.delay(17)
     """),
     "handled-step-retried": example("""
-        @app.task(bind=True, autoretry_for=(ConnectionError,), retry_steps=False)
+        @app.task(bind=True)
         def fulfil(self, order_id):
             try:
                 self.step.run("ship", ship, order_id)  # It raises ConnectionError.
-            except ConnectionError:
+            except ConnectionError as error:
                 self.step.run("refund", refund, order_id)
-                raise
+                raise self.retry(exc=error)
 
         fulfil.delay(17)
     """),
