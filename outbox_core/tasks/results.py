@@ -44,7 +44,7 @@ from outbox_core.tasks.serialization import read_fields
 from outbox_core.tasks.sql.merged import read_receipts
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
     from concurrent.futures import Future
 
     from outbox_core.engine.model.effect import NewTask
@@ -150,8 +150,9 @@ class OutboxBackend(KeyValueHooks):
         elif attempt.is_ending and state in states.PROPAGATE_STATES:
             # The failure of a later step, or of a chord's body, is stored with this task's outcome.
             queue = broker_queue(attempt.run.effect.queue) or self.app.conf.task_default_queue
+            shown = f"({task_id!r}, ...)"  # The error may quote a secret of the task that has failed.
             with attempt.following():
-                self.app.tasks[STORE_RESULT].apply_async((task_id, self._meta_text(meta)), queue=queue)
+                self.app.tasks[STORE_RESULT].apply_async((task_id, self._meta_text(meta)), queue=queue, argsrepr=shown)
         else:
             super().write_result(task_id, result, state, traceback, request, **options)
         return result
@@ -414,15 +415,32 @@ def bind_to_tenant(result: Any, tenant_id: str) -> None:
         result.backend = result.backend.for_tenant(tenant_id)
 
 
-def bind_to_tenants(result: Any, calls: Sequence[NewTask]) -> None:
-    """Apply `bind_to_tenant` to each result in a canvas whose id was chosen, unless two of its tenants share the id."""
+def bind_to_tenants(result: Any, tenants: Mapping[str, str]) -> None:
+    """Apply `bind_to_tenant` to a result, its members and its parents, given the tenants by task id."""
+    for one in _task_results(result) if tenants else ():
+        if tenant_id := tenants.get(as_id(one.id)):
+            bind_to_tenant(one, tenant_id)
+
+
+def bound_tenants(result: Any) -> dict[str, str]:
+    """Return what `bind_to_tenants` needs to restore a result from `as_tuple`, which keeps only ids."""
+    bound = (one for one in _task_results(result) if hasattr(one, "outbox_tenant"))
+    return {as_id(one.id): one.outbox_tenant for one in bound if not RANDOM_UUID.fullmatch(as_id(one.id))}
+
+
+def tenants_of_chosen_ids(calls: Sequence[NewTask]) -> dict[str, str]:
+    """Return the tenant of each task in a canvas whose id was chosen, unless two of its tenants share the id."""
     owners: dict[str, set[str]] = defaultdict(set)
     for call in calls:
         place = call.chord_write.place if isinstance(call.chord_write, ChordStarted) else call.place
         for task_id in filterfalse(RANDOM_UUID.fullmatch, (call.task_id, *(place.later if place else ()))):
             owners[task_id].add(call.tenant_id)
-    remaining = [result] if owners else []
-    seen = set()
+    return {task_id: tenants.pop() for task_id, tenants in owners.items() if len(tenants) == 1}
+
+
+def _task_results(result: Any) -> Iterator[Any]:
+    remaining = [result]
+    seen = set()  # The members of a group may share a parent.
     while remaining:
         one = remaining.pop()
         if one is None or id(one) in seen:
@@ -431,8 +449,8 @@ def bind_to_tenants(result: Any, calls: Sequence[NewTask]) -> None:
         remaining.append(one.parent)
         if isinstance(one, ResultSet):
             remaining += one.results
-        elif len(owners.get(as_id(one.id), ())) == 1:
-            bind_to_tenant(one, *owners[as_id(one.id)])
+        else:
+            yield one
 
 
 def noting_results(original: Callable[..., Any]) -> Callable[..., Any]:

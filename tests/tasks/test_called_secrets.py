@@ -67,7 +67,7 @@ def test_the_callers_error_and_the_log_do_not_show_the_secret(app, cli, caplog, 
         kit.run_for("1m")
         assert "invalid: ***" in app.outbox.task(result.id).task.error
         assert SECRET not in repr(result.get(propagate=False)) + result.traceback
-        tasks = list(app.outbox.find_tasks(kind="all"))
+        tasks = [*app.outbox.find_tasks(), *app.outbox.find_tasks(name="outbox.store_result")]
         shown = [repr(app.outbox.task(task.effect_id)) for task in tasks] + [repr(app.outbox.workflow(result.id))]
         shown += [str(cli("tasks", "show", task.task_id, *form)) for task in tasks for form in ([], ["--json"])]
         shown += [cli("tasks", "errors"), caplog.text]

@@ -185,6 +185,22 @@ def test_the_result_of_a_canvas_revokes_only_its_own_call(shop, canvas):
     assert shop.ended() == {"acme"}
 
 
+@pytest.mark.usefixtures("sent")
+def test_a_result_that_a_step_has_returned_keeps_its_tenant(shop):
+    @shop.app.task(name="shop.supervise", bind=True, shared=False)
+    def supervise(self):
+        def start():
+            return {tenant: shop.export.apply_async(task_id=ID, tenant=tenant) for tenant in ("globex", "acme")}
+
+        results = self.step.run("start", start)
+        self.step.sleep("wait", "1m")
+        results["acme"].revoke()
+
+    supervise.delay()
+    shop.kit.run_for("2m")
+    assert shop.ended() == {"acme"}
+
+
 def test_an_id_that_only_another_tenant_has_is_not_broadcast(shop, sent):
     shop.start("globex")
     shop.as_task("acme", lambda: shop.app.control.revoke(ID, terminate=True))

@@ -37,7 +37,7 @@ from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fi
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
 from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas, wrap_canvas_options, wrap_canvas_parts
 from outbox_core.tasks.no_broker import require_broker
-from outbox_core.tasks.results import bind_to_tenants
+from outbox_core.tasks.results import bind_to_tenants, tenants_of_chosen_ids
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.postponed import limited_waits
@@ -196,7 +196,7 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
             collected(app, _queue_of(app, durable), session) as canvas,
         ):
             result = send()
-            bind_to_tenants(result, canvas.calls)
+            bind_to_tenants(result, tenants_of_chosen_ids(canvas.calls))
             return result
 
     return apply

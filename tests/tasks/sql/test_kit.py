@@ -1,12 +1,14 @@
 """The test kit runs the calls that an application's SQL transactions commit."""
 
+from contextlib import nullcontext
+
 import pytest
 from celery import Celery
 from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
 from outbox_core import DurableTask, install
-from outbox_core.errors import ConfigurationError, InvalidInputError
+from outbox_core.errors import ConfigurationError, EffectNotFoundError, InvalidInputError
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 
@@ -37,6 +39,30 @@ def test_a_psycopg_connection(server, admin, connection):
             note.apply_async(["never drained"], session=connection)
     assert seen == ["kept"]
     assert admin.execute("SELECT payload FROM outbox.calls").fetchall() == [("of another process",)]
+
+
+@pytest.mark.usefixtures("admin")
+@pytest.mark.parametrize(("owners", "expected"), [(["globex"], []), (["globex", "default"], ["default"])])
+def test_a_tenants_relayed_signal_does_not_reach_another_tenant(server, connection, owners, expected):
+    app, _, seen = build(postgres_url=server.url)
+
+    @app.task(bind=True, shared=False)
+    def refund(self):
+        self.step.wait_for("approved")
+        seen.append(self.tenant)
+
+    @app.task(shared=False)
+    def approve():
+        with connection.transaction():
+            app.outbox.signal("refund-17", "approved", session=connection)
+
+    with OutboxTest(app=app) as kit:
+        for tenant in owners:
+            refund.apply_async(task_id="refund-17", tenant=tenant)
+        approve.apply_async(tenant="acme")
+        with nullcontext() if expected else pytest.raises(EffectNotFoundError, match="refund-17"):
+            kit.run_for("1m")
+    assert seen == expected
 
 
 @pytest.mark.usefixtures("admin")
