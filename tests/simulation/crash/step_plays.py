@@ -145,6 +145,15 @@ def sleeps(self):
 
 
 @_task
+def calls_outside_steps(self, count):
+    with app.outbox.batch():
+        results = [repeats.delay(1) for _ in range(count)]
+    _run_step(self, "before")
+    self.step.sleep("nap", timedelta(days=1))
+    _note("saw", ("ids", tuple(result.id for result in results)))
+
+
+@_task
 def waits(self):
     _note("saw", ("signals", tuple(self.step.wait_for("item") for _ in range(2))))
 
@@ -415,6 +424,19 @@ def _finishes(*ran, cards=0, children=0, claim=1, **values):
     return check
 
 
+def _calls_are_recorded(count):
+    """Like a step's function, the calls are made again if the run ends before their record is stored."""
+
+    def check(scene):
+        yield from _finishes("before")(scene)
+        stored = {row["event_id"] for row in scene.raw("trigger_effects") if row["bot_id"] == repeats.name}
+        ids = set(dict(_noted(scene, "saw"))["ids"])
+        if len(ids) != count or not ids <= stored or len(stored) > 2 * count:
+            yield f"{len(stored)} calls were stored, and the task has the ids of {len(ids & stored)}"
+
+    return check
+
+
 def _failure_is_kept(scene):
     """A failure is in progress until the next step begins, so the apology must never precede a second charge."""
     yield from _finishes("charge", "apologize")(scene)
@@ -494,6 +516,8 @@ OF_STEPS = (
     _play("caught step failure", _stored(catches), _failure_is_kept),
     _play("step transaction", _stored(reserves), _finishes("after", cards=1)),
     _play("sleep", _stored(sleeps), _finishes("before", "after"), **_TIMED),
+    _play("call outside steps", _stored(calls_outside_steps, args=(1,)), _calls_are_recorded(1), **_TIMED),
+    _play("many calls outside steps", _stored(calls_outside_steps, args=(8,)), _calls_are_recorded(8), **_TIMED),
     _play("end of a sleep", _stored(sleeps, _run, _lapse), _finishes("after"), **_TIMED),
     _play("signal", _stored(waits, _run), _finishes(**_SIGNALS), _then(_signal, _run), **_SENT),
     _play(

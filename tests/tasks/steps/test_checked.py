@@ -1,15 +1,17 @@
 """The checks of code that a resumed or retried run would repeat, skip or undo."""
 
+import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
+from itertools import pairwise
 from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from celery import current_task, group
+from celery import current_task
 
-from outbox_core import OutboxWarning
+from outbox_core import OutboxWarning, install
 from outbox_core.tasks.steps.arguments import by_name, hash_arguments
 from tests.tasks.steps.releases import Service
 
@@ -21,100 +23,6 @@ def service(timed):
     return Service(timed)
 
 
-SENDS = {
-    "task": lambda flows: flows.value.delay("mail"),
-    "ordinary": lambda flows: flows.plain.apply_async(("mail",), task_id="fixed"),
-    "canvas": lambda flows: group(flows.value.s("mail")).delay(),
-    "event": lambda flows: flows.app.outbox.publish("mailed"),
-    "append": lambda flows: flows.app.outbox.append("default", type="mailed"),
-    "signal": lambda flows: flows.app.outbox.signal("one", "mailed"),
-}
-WITH_IDS = {
-    "task": lambda flows: flows.value.apply_async(("mail",), task_id="fixed"),
-    "canvas": lambda flows: (flows.value.s("mail").set(task_id="a") | flows.total.s().set(task_id="b")).delay(),
-    "event": lambda flows: flows.app.outbox.publish("mailed", event_id="fixed"),
-    "signal": lambda flows: flows.app.outbox.signal("one", "mailed", signal_id="fixed"),
-}
-
-
-def sent(service, kit):
-    return len(service.done) + len(kit.events()) + len(service.row.signals)
-
-
-@pytest.mark.long_variants
-@pytest.mark.parametrize("send", SENDS.values(), ids=SENDS)
-def test_call_outside_step_fires_before_the_repetition_even_if_the_task_catches_it(service, kit, send):
-    def code(step):
-        with suppress(Exception):
-            send(service.flows)
-        step.sleep("later", 1)
-
-    service.start(code)
-    kit.run_to_the_end()
-    assert (service.state, sent(service, kit)) == ("failed", 1)
-    assert "call-outside-step:process" in service.error
-
-
-def test_without_strict_the_call_is_repeated_with_a_warning(timed, kit):
-    service = Service(timed, strict=False)
-    service.start(lambda step: (timed.value.delay("mail"), step.sleep("later", 1)))
-    with pytest.warns(OutboxWarning, match="a call of value is made outside a step"):
-        kit.run_to_the_end()
-    assert (service.state, service.done) == ("succeeded", ["mail", "mail"])
-
-
-@pytest.mark.parametrize("send", WITH_IDS.values(), ids=WITH_IDS)
-def test_call_outside_step_passes_with_an_id(service, kit, send):
-    service.start(lambda step: (send(service.flows), step.sleep("later", 1)))
-    kit.run_to_the_end()
-    assert (service.state, sent(service, kit)) == ("succeeded", 1)
-
-
-def test_call_outside_step_passes_in_a_step_and_after_the_last_wait(service, kit):
-    def code(step):
-        step.run("mail", lambda: service.flows.value.delay("first").id)
-        step.sleep("later", 1)
-        service.flows.value.delay("second")
-
-    service.start(code)
-    kit.run_to_the_end()
-    assert (service.state, service.done) == ("succeeded", ["first", "second"])
-
-
-def reserving(release, step):
-    try:
-        step.wait_for("paid")
-    finally:
-        release(step)
-
-
-def test_call_while_suspending_fires(service):
-    service.start(partial(reserving, lambda _: service.flows.value.apply_async(("release",), task_id="release")))
-    assert (service.state, service.done) == ("failed", [])
-    assert "call-while-suspending:process" in service.error
-
-
-def test_call_while_suspending_passes_for_a_step(service):
-    service.start(partial(reserving, lambda step: service.do(step, "release")))
-    assert service.done == []
-    service.signal("paid")
-    assert (service.state, service.done) == ("succeeded", ["release"])
-
-
-def test_a_shutdown_leaves_a_clean_up_call_to_the_next_run(service, monkeypatch):
-    answers = iter([True])
-    monkeypatch.setattr(service.outbox.tasks, "is_leaving", lambda: next(answers, False))
-
-    def code(step):
-        try:
-            service.do(step, "ship")
-        finally:
-            service.flows.value.delay("release")
-
-    service.start(code)
-    assert (service.state, service.done) == ("succeeded", ["ship", "release"])
-
-
 def charging(service, orders, name_of, step):
     for order in [one for one in orders if one not in service.done]:
         with suppress(ValueError):
@@ -122,21 +30,23 @@ def charging(service, orders, name_of, step):
 
 
 @pytest.mark.parametrize(("orders", "done"), [("ab", "a"), ("abc", "a"), ("acb", "ac")])
-def test_step_arguments_changed_fires_for_a_loop_over_a_query(service, orders, done):
+def test_step_arguments_changed_fires_for_a_loop_over_a_query(service, kit, orders, done):
     service.flows.broken.add("b")
     service.start(partial(charging, service, orders, lambda _: "charge"))
     service.flows.broken.clear()
     service.change("retry")
+    kit.run_for(3)
     assert (service.state, service.done) == ("failed", list(done))
     assert "step-arguments-changed:process" in service.error
 
 
-def test_step_arguments_changed_fires_for_a_loop_of_calls(service):
+def test_step_arguments_changed_fires_for_a_loop_of_calls(service, kit):
     def code(step):
         for order in [one for one in "abc" if one not in service.done]:
             step.call("charge", service.flows.value.s(order))
 
     service.start(code)
+    kit.run_for(3)
     assert (service.state, service.done) == ("failed", ["a"])
 
 
@@ -176,6 +86,35 @@ def test_step_arguments_changed_passes_for_an_argument_that_is_new_in_each_run(s
     assert (service.state, service.done) == ("succeeded", ["a", "b", "c"])
 
 
+def test_a_new_token_in_each_step_costs_one_second_look(service, kit, cli):
+    runs = []
+
+    def code(step):
+        runs.append(kit.now)
+        for order in "abcd":
+            step.run("charge", lambda order, _token: service.flows.do(order), order, uuid4())
+            step.sleep("pause", 10)
+
+    service.start(code)
+    kit.run_for(1)
+    service.resume()
+    assert cli("tasks", "check", "--yes", "--json")["departures"] == []
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", list("abcd"))
+    assert [(later - earlier).total_seconds() for earlier, later in pairwise(runs)].count(2) == 1
+
+
+def test_a_new_token_does_not_hide_a_shifted_item(service, kit):
+    def code(step):
+        for order in [one for one in "abc" if one not in service.done]:
+            step.run("charge", lambda order, _token: service.flows.do(order), order, uuid4())
+            step.sleep("pause", 1)
+
+    service.start(code)
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("failed", ["a"])
+
+
 def charge_and_pause(service, step):
     for order in [one for one in "ab" if one not in service.done]:
         step.run("charge", service.flows.do, order)
@@ -205,7 +144,7 @@ def test_result_of_other_arguments_passes_for_a_time(service, kit, recwarn):
     assert (service.state, list(recwarn)) == ("succeeded", [])
 
 
-def test_step_arguments_changed_fires_if_the_first_use_of_a_name_is_removed(service):
+def test_step_arguments_changed_fires_if_the_first_use_of_a_name_is_removed(service, kit):
     def code(step):
         step.wait_for("go")
         service.do(step, "email", "invoice")
@@ -213,6 +152,7 @@ def test_step_arguments_changed_fires_if_the_first_use_of_a_name_is_removed(serv
     service.start(lambda step: (service.do(step, "email", "welcome"), code(step)))
     service.release(code)
     service.signal("go")
+    kit.run_for(3)
     assert "step-arguments-changed:process" in service.error
 
 
@@ -266,15 +206,25 @@ def refunding(service, ship, step, *, reraises=True):
 
 @pytest.mark.long_variants
 @pytest.mark.parametrize("how", ["run", "call"])
-@pytest.mark.parametrize("retries", [(), (OSError,)])
-def test_handled_step_retried_fires(timed, kit, how, retries):
-    service = Service(timed, autoretry_for=retries)
+@pytest.mark.parametrize("retried_by", ["nothing", "autoretry_for", "the task"])
+def test_handled_step_retried_fires(timed, kit, how, retried_by):
+    service = Service(timed, autoretry_for=(OSError,) * (retried_by == "autoretry_for"), retry_steps=False)
     ship = {"run": lambda step: service.do(step, "ship"), "call": lambda step: step.call("ship", timed.value.s("ship"))}
+
+    def code(step):
+        try:
+            refunding(service, ship[how], step)
+        except OSError:
+            if retried_by == "the task":
+                service.task.retry(countdown=1)
+            raise
+
     timed.broken.add("ship")
-    service.start(partial(refunding, service, ship[how]))
+    service.start(code)
     timed.broken.clear()
     kit.run_to_the_end()
-    assert ("step 'ship' is retried, although step 'refund' has handled" in service.error) == bool(retries)
+    is_refused = "step 'ship' is retried, although step 'refund' has handled" in service.error
+    assert is_refused == (retried_by == "the task")
     assert service.change("retry").needs_despite == ("refund",)
     assert (service.state, service.done) == ("failed", ["refund"])
     service.change("retry", from_start=True)
@@ -306,6 +256,134 @@ def test_handled_step_retried_passes_for_collected_errors(service):
     service.flows.broken.clear()
     service.change("retry", despite=["b"])
     assert (service.state, service.done) == ("succeeded", ["b", "a"])
+
+
+def guarded(service, step):
+    if "charge" in service.done:
+        return
+    service.do(step, "charge")
+    step.wait_for("packed") if service.waits else None
+    service.do(step, "ship")
+
+
+def interrupt(service, code, *, waits):
+    """Start a workflow, and let it continue after a signal or after an operator's retry."""
+    service.waits = waits
+    service.flows.broken.add("ship")
+    service.start(partial(code, service))
+    service.flows.broken.clear()
+    service.signal("packed") if waits else service.change("retry")
+
+
+@pytest.mark.parametrize("way_out", ["allow", "accept", "patch"])
+def test_step_not_reached_fires_and_holds_a_run_that_returns_before_its_wait(service, cli, way_out):
+    with pytest.warns(OutboxWarning, match=r"process is held.*in a step.*\[step-not-reached:process\]"):
+        interrupt(service, guarded, waits=True)
+    assert (service.state, service.done) == ("suspended", ["charge"])
+    assert "`step-not-reached:process`" in " ".join(cli("tasks", "show", "one").split())
+    if way_out == "allow":
+        install(service.flows.app, allow="step-not-reached:process")
+    elif way_out == "patch":
+        service.release(lambda step: (service.do(step, "charge"), step.wait_for("packed"), service.do(step, "ship")))
+    service.change("run", accept_changes=True) if way_out == "accept" else service.resume()
+    assert (service.state, "ship" in service.done) == ("succeeded", way_out == "patch")
+
+
+def guarded_in_a_step(service, step):
+    if not step.run("status", lambda: "charge" in service.done):
+        guarded(service, step)
+
+
+def guarded_call(service, step):
+    if "charge" not in service.done:
+        service.flows.value.delay("charge")
+        service.do(step, "ship")
+
+
+@pytest.mark.parametrize(("first", "second"), [(guarded, guarded), (guarded, guarded_in_a_step), (guarded_call,) * 2])
+def test_a_retried_run_that_returns_before_finished_work_fails(service, first, second):
+    interrupt(service, first, waits=False)
+    service.release(partial(second, service))
+    service.change("retry")
+    assert (service.state, service.done) == ("failed", ["charge"])
+    assert "step-not-reached:process" in service.error
+    install(service.flows.app, allow="step-not-reached:process")
+    service.change("retry")
+    assert service.state == "succeeded"
+
+
+def test_an_accepted_change_does_not_exempt_a_later_return(service):
+    service.start(lambda step: step.wait_for("old"))
+    service.waits = False
+    service.release(lambda step: (step.wait_for("new"), guarded(service, step)))
+    service.change("run", accept_changes=True)
+    service.flows.broken.add("ship")
+    service.signal("new")
+    service.change("retry")
+    assert "step-not-reached:process" in service.error
+
+
+def test_a_retry_may_leave_out_a_finished_step_if_it_reaches_the_one_that_failed(service):
+    def code(service, step):
+        if "charge" not in service.done:
+            service.do(step, "charge")
+        service.do(step, "ship")
+
+    with pytest.warns(OutboxWarning, match="did not reach step 'charge'"):
+        interrupt(service, code, waits=False)
+    assert (service.state, service.done) == ("succeeded", ["charge", "ship"])
+
+
+def test_a_retried_run_is_not_replaced_before_its_finished_steps(service):
+    def code(service, step, *, replaces=False):
+        service.do(step, "first")
+        if replaces:
+            service.task.replace(service.flows.value.s("second"))
+        service.do(step, "second")
+        service.do(step, "ship")
+
+    service.flows.broken.add("ship")
+    service.start(partial(code, service))
+    service.release(partial(code, service, replaces=True))
+    service.change("retry")
+    assert (service.state, service.done) == ("failed", ["first", "second"])
+    assert "it called replace before step 'second'" in service.error
+
+
+@pytest.mark.parametrize(
+    ("refused", "says"),
+    [
+        (lambda step: [step.run("more", int) for _ in range(4)], "task process: a task has at most 3 steps"),
+        (lambda step: step.run("outer", step.run, "inner", int), "cannot be inside step 'outer'"),
+        (lambda step: step.run("charge", object), "step 'charge'"),
+    ],
+    ids=["too many steps", "nested step", "result that cannot be stored"],
+)
+def test_a_task_cannot_catch_the_refusal_of_a_step(timed, monkeypatch, refused, says):
+    monkeypatch.setattr("outbox_core.tasks.steps.log.MAX_STEPS", 3)
+    service = Service(timed, autoretry_for=(Exception,))
+
+    def code(step):
+        with suppress(Exception):
+            refused(step)
+        with suppress(Exception):
+            timed.value.delay("refund")
+
+    service.start(code)
+    assert (service.state, service.done) == ("failed", [])
+    assert says in service.error
+
+
+def test_a_race_of_two_waits_fails_although_nothing_awaits_the_error(timed):
+    service = Service(timed, is_async=True)
+
+    async def code(step):
+        waits = [asyncio.create_task(step.wait_for("cancel")), asyncio.create_task(step.sleep("period", 60))]
+        await asyncio.gather(*waits, return_exceptions=True)
+
+    service.start(code)
+    assert service.state == "failed"
+    assert "a task waits for one thing at a time" in service.error
 
 
 def test_step_not_reached_fires_for_a_renamed_step(service):

@@ -1,4 +1,4 @@
-"""What `strict="0.7"` refuses in the first run, and which runs it no longer holds."""
+"""Which resumed runs may leave out their wait, and which loops are stopped."""
 
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,9 +10,8 @@ from celery import group
 from celery.result import AsyncResult, GroupResult
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, make_transient_to_detached, mapped_column
 
-from outbox_core import ConfigurationError, OutboxWarning, StepTimeoutError, install
+from outbox_core import OutboxWarning, StepTimeoutError
 from tests.tasks.steps.releases import Service
-from tests.tasks.steps.test_checked import SENDS, WITH_IDS
 
 pytestmark = pytest.mark.promise("T29", "T30")
 
@@ -20,55 +19,6 @@ pytestmark = pytest.mark.promise("T29", "T30")
 @pytest.fixture
 def service(timed):
     return Service(timed)
-
-
-@pytest.mark.parametrize("value", ["0.6", "0.8", 0.7, "true", None, 1])
-def test_an_unknown_value_of_strict_is_refused(app, value):
-    with pytest.raises(ConfigurationError, match=r'must be the string "0\.7", True or False'):
-        install(app, strict=value)
-    assert not app.outbox.runtime.checks.is_strict
-
-
-# Calls outside steps
-
-
-@pytest.mark.long_variants
-@pytest.mark.parametrize("send", [*SENDS.values(), *WITH_IDS.values()])
-def test_a_step_after_a_call_fails_in_the_first_run(service, send):
-    service.start(lambda step: (send(service.flows), service.do(step, "ship")))
-    assert service.state == "failed"
-    assert "call-outside-step:process" in service.error
-    assert "ship" not in service.done
-
-
-def test_with_strict_true_it_only_warns(timed):
-    service = Service(timed)
-    with pytest.warns(OutboxWarning, match="a call of value is made outside a step, before step 'ship'"):
-        service.start(lambda step: (timed.value.delay("mail"), service.do(step, "ship")))
-    assert (service.state, sorted(service.done)) == ("succeeded", ["mail", "ship"])
-
-
-def test_a_step_in_a_handler_still_runs_after_a_call(service):
-    def code(step):
-        try:
-            step.run("ship", lambda: 1 / 0)
-        except ZeroDivisionError:
-            service.flows.value.delay("alert")
-            service.do(step, "refund")
-
-    with pytest.warns(OutboxWarning, match="call-outside-step"):
-        service.start(code)
-    assert (service.state, sorted(service.done)) == ("succeeded", ["alert", "refund"])
-
-
-def test_a_revocation_and_a_last_call_need_no_step(service):
-    def code(step):
-        service.outbox.revoke("other")
-        service.do(step, "ship")
-        service.flows.value.delay("mail")
-
-    service.start(code)
-    assert (service.state, service.done) == ("succeeded", ["ship", "mail"])
 
 
 def test_a_step_may_return_results(flows):
@@ -114,27 +64,29 @@ def sleeping(step):
     step.sleep("trial", 10)
 
 
+def test_a_run_may_return_instead_of_a_last_sleep_that_is_over(service, kit):
+    assert resumed(service, kit, sleeping, lambda step: step.run("charge", int)) == ("succeeded", "step-not-reached")
+
+
 @pytest.mark.parametrize("first", [sleeping, timing_out])
-def test_a_run_may_return_before_its_wait(service, kit, first):
-    assert resumed(service, kit, first, lambda _: None) == ("succeeded", "step-not-reached")
+def test_a_run_that_returns_earlier_is_held(service, kit, first):
+    assert resumed(service, kit, first, lambda _: None) == ("suspended", "step-not-reached")
 
 
-def test_with_strict_true_such_a_run_is_held(timed, kit):
-    assert resumed(Service(timed), kit, sleeping, lambda _: None) == ("suspended", "workflow-changed")
-
-
+@pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
 @pytest.mark.parametrize(("first", "followed"), [(sleeping, ["next"]), (timing_out, [])])
-def test_only_after_a_sleep_may_such_a_run_have_a_follower(service, kit, first, followed):
+def test_only_after_a_sleep_may_an_allowed_return_have_a_follower(timed, kit, first, followed):
+    service = Service(timed, allow="step-not-reached:process")
     service.release(first)
     service.task.apply_async(task_id="one", link=service.flows.value.si("next"))
     kit.drain_and_run_all()
     service.release(lambda _: None)
-    with pytest.warns(OutboxWarning):
-        kit.run_for(100)
+    kit.run_for(100)
     assert service.done == followed
 
 
-def test_a_run_may_not_return_while_a_task_that_it_called_is_unfinished(service, kit):
+def test_no_run_may_return_while_a_task_that_it_called_is_unfinished(timed, kit):
+    service = Service(timed, allow="step-not-reached:process")
     service.start(lambda step: step.call("later", service.flows.value.s("child").set(countdown=3_600)))
     service.release(lambda _: None)
     service.edit({"$set": {"not_before": kit.now}})
@@ -179,15 +131,6 @@ def test_a_sleep_that_is_not_over_holds_the_run_until_it_is(service, kit):
     with pytest.warns(OutboxWarning, match="step-not-reached|workflow-changed"):
         kit.run_for(700)
     assert service.done == ["bill"]
-
-
-def test_a_call_before_a_sleep_is_not_repeated_after_the_app_selects_the_new_checks(timed, kit):
-    service = Service(timed)
-    with pytest.warns(OutboxWarning, match="call-outside-step"):
-        service.start(lambda step: (timed.value.delay("mail"), step.sleep("trial", 10)))
-    install(timed.app)
-    kit.run_for(20)
-    assert (service.state, service.done) == ("failed", ["mail"])
 
 
 # Loops
@@ -251,15 +194,15 @@ LOOPS = {
 def test_a_loop_whose_items_have_shifted_fails(flows, item, fails_in_step):
     service = Service(flows, **RETRIES)
     service.start(collecting(service, item, fails_in_step=fails_in_step))
+    service.resume()
     assert (service.state, service.done) == ("failed", [1, 2, 3])
     assert "step-arguments-changed:process" in service.error
 
 
 @pytest.mark.parametrize(("item", "fails_in_step"), LOOPS.values(), ids=LOOPS)
-def test_with_strict_true_such_a_loop_only_warns(timed, item, fails_in_step):
-    service = Service(timed, **RETRIES)
-    with pytest.warns(OutboxWarning, match="step-arguments-changed"):
-        service.start(collecting(service, item, fails_in_step=fails_in_step))
+def test_such_a_loop_goes_on_at_once_if_the_check_is_allowed(timed, item, fails_in_step):
+    service = Service(timed, allow="step-arguments-changed:process", **RETRIES)
+    service.start(collecting(service, item, fails_in_step=fails_in_step))
     assert service.state == "succeeded"
 
 
@@ -309,7 +252,7 @@ def test_times_that_differ_between_the_items_identify_them(timed):
     runs = count()
 
     def code(step):
-        first = next(runs)
+        first = min(next(runs), 1)
         for hour in (first, first + 1):
             step.run("book", str, {"at": f"2030-01-01T0{hour}:00:00"})
         if not first:
@@ -317,13 +260,12 @@ def test_times_that_differ_between_the_items_identify_them(timed):
 
     service = Service(timed, **RETRIES)
     service.start(code)
+    service.resume()
     assert "step-arguments-changed:process" in service.error
 
 
 @pytest.mark.parametrize(("name", "pages", "state"), [("import", [1], "failed"), ("import {}", [1, 2], "succeeded")])
 def test_a_retry_may_not_pass_its_new_argument_to_a_finished_step(flows, name, pages, state):
-    install(flows.app)
-
     def load(self, source, page=1):
         self.step.run("open", str, source)
         self.step.run(name.format(page), flows.do, page)

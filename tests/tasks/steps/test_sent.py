@@ -1,0 +1,405 @@
+"""The calls, events and signals that a workflow makes outside its steps are made once, or the workflow stops."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from itertools import count
+
+import pytest
+from celery import chord, group
+
+from outbox_core import EffectNotFoundError, InvalidInputError, OutboxWarning
+from outbox_core.errors import RunCancelledError
+from outbox_core.tasks.steps import sent as records
+from tests.tasks.steps.releases import Service
+
+pytestmark = pytest.mark.promise("T29")
+
+RETRIES = {"autoretry_for": (OSError,), "default_retry_delay": 60}
+SENDS = {
+    "task": lambda flows: flows.value.delay("mail").id,
+    "fixed id": lambda flows: flows.value.apply_async(("mail",), task_id="fixed").id,
+    "group": lambda flows: group(flows.value.s("mail")).delay().as_tuple(),
+    "chain": lambda flows: (flows.total.s([1]) | flows.value.si("mail")).delay().as_tuple(),
+    "chord": lambda flows: chord([flows.total.s([1])])(flows.value.si("mail")).id,
+    "event": lambda flows: flows.app.outbox.publish("mailed"),
+    "append": lambda flows: flows.app.outbox.append("default", type="mailed"),
+    "signal": lambda flows: flows.app.outbox.signal("one", "mailed"),
+}
+
+is_held_for_call = partial(pytest.warns, OutboxWarning, match="task process is held.*call-outside-step:process")
+
+
+@pytest.fixture
+def service(timed):
+    return Service(timed, **RETRIES)
+
+
+def made(service, kit):
+    return service.done.count("mail") + len(kit.events()) + len(service.row.signals)
+
+
+def as_if_suspended_by_0_8(service):
+    service.edit({"$unset": {"sent": ""}, "$set": {"open_wait.follows_no_call": False}})
+
+
+# Calls that are skipped
+
+
+@pytest.mark.parametrize("send", SENDS.values(), ids=SENDS)
+def test_call_outside_step_passes_and_each_run_gets_the_same_result(service, kit, send):
+    seen = []
+    service.start(lambda step: (seen.append(send(service.flows)), step.sleep("first", 1), step.sleep("second", 1)))
+    kit.run_to_the_end()
+    assert (service.state, made(service, kit), seen[-3:]) == ("succeeded", 1, [seen[0]] * 3)
+
+
+def test_a_call_is_recorded_in_either_store_and_is_no_step(flows):
+    service = Service(flows)
+    service.start(lambda step: (flows.value.delay("mail"), step.wait_for("go"), flows.value.delay("mail")))
+    service.signal("go")
+    assert (service.state, service.done, len(service.row.steps)) == ("succeeded", ["mail", "mail"], 1)
+
+
+def test_a_task_without_steps_stores_no_record_and_repeats_its_call_in_a_retry(service, kit):
+    service.flows.broken.add("database")
+    service.start(lambda _: (service.flows.value.delay("mail"), service.flows.do("database")))
+    service.flows.broken.clear()
+    kit.run_to_the_end()
+    assert (service.done.count("mail"), "sent" in service.row.document) == (2, False)
+
+
+def test_a_call_before_a_step_that_is_retried_is_made_once(service, kit):
+    service.flows.broken.add("ship")
+    service.start(lambda step: (service.flows.value.delay("mail"), service.do(step, "ship")))
+    service.flows.broken.clear()
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["mail", "ship"])
+
+
+def test_a_call_is_recorded_before_the_next_step_begins(service, kit):
+    crashes = iter([True])
+
+    def ship():
+        if next(crashes, False):
+            raise RunCancelledError
+
+    with suppress(RunCancelledError):
+        service.start(lambda step: (service.flows.value.delay("mail"), step.run("ship", ship)))
+    kit.advance("10m")
+    service.outbox.tenant("default").effects.reclaim()
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["mail"])
+
+
+def test_equal_calls_in_a_loop_are_each_made_once(service, kit):
+    def code(step):
+        for _ in range(3):
+            service.flows.value.delay("mail")
+            service.flows.value.delay("mail")
+            step.sleep("pause", 1)
+
+    service.start(code)
+    kit.run_to_the_end()
+    assert (service.state, made(service, kit)) == ("succeeded", 6)
+
+
+def test_many_calls_are_recorded_in_chunks_and_a_new_one_is_not_skipped(flows, monkeypatch):
+    monkeypatch.setattr(records, "_LINES_PER_TEXT", 20)
+    service = Service(flows)
+
+    def code(users, step):
+        with service.outbox.batch():
+            for user in range(users):
+                flows.value.apply_async((user,), countdown=3_600)
+        step.wait_for("go")
+
+    service.start(partial(code, 45))
+    assert [bool(one["chunk_id"]) for one in service.row.document["sent"].values()] == [True, True, False]
+    service.release(partial(code, 46))
+    with is_held_for_call():
+        service.signal("go")
+    service.release(partial(code, 45))
+    service.resume()
+    assert (service.state, len(list(service.outbox.find_tasks(name="value")))) == ("succeeded", 45)
+
+
+def test_a_call_that_a_batch_still_holds_is_recorded_only_when_it_is_stored(service, kit):
+    recorded = []
+
+    def code(step):
+        with service.outbox.batch():
+            service.flows.value.delay("mail")
+            step.run("look", lambda: recorded.append("sent" in service.row.document))
+            step.sleep("pause", 1)
+
+    service.start(code)
+    kit.run_to_the_end()
+    assert (service.state, service.done, recorded) == ("succeeded", ["mail"], [False])
+
+
+def test_a_call_that_has_raised_is_tried_again(service, kit):
+    def code(step):
+        with suppress(EffectNotFoundError):
+            service.outbox.signal("unknown", "hello")
+        step.sleep("pause", 1)
+
+    service.start(code)
+    kit.run_to_the_end()
+    assert service.state == "succeeded"
+
+
+def test_a_call_is_still_skipped_after_a_release_has_removed_the_step_before_it(service):
+    def code(step):
+        service.flows.value.delay("mail")
+        step.wait_for("go")
+
+    service.start(lambda step: (service.do(step, "scan"), code(step)))
+    service.release(code)
+    service.signal("go")
+    assert (service.state, service.done) == ("succeeded", ["scan", "mail"])
+
+
+def test_each_parallel_branch_makes_its_call_once(timed, kit):
+    service = Service(timed, is_async=True, **RETRIES)
+    timed.broken.add("charge b")
+
+    async def handle(step, order):
+        await service.do(step, f"charge {order}")
+        await timed.value.adelay(f"mail {order}")
+        await service.do(step, f"ship {order}")
+
+    service.start(lambda step: asyncio.gather(*(handle(step, order) for order in "abc")))
+    timed.broken.clear()
+    kit.run_to_the_end()
+    expected = sorted(f"{what} {order}" for what in ("charge", "mail", "ship") for order in "abc")
+    assert (service.state, sorted(service.done)) == ("succeeded", expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "again"),
+    [({}, []), ({"from_step": "scan"}, ["after"]), ({"from_start": True}, ["after", "before"])],
+)
+def test_an_operators_retry_repeats_only_the_calls_after_the_steps_that_it_repeats(flows, options, again):
+    service = Service(flows)
+
+    def code(step):
+        flows.value.delay("before")
+        step.run("scan", int)
+        flows.value.delay("after")
+        service.do(step, "ship")
+
+    flows.broken.add("ship")
+    service.start(code)
+    flows.broken.clear()
+    service.change("retry", **options)
+    assert (service.state, sorted(service.done)) == ("succeeded", sorted(["before", "after", "ship", *again]))
+
+
+def test_an_alert_about_an_error_before_the_finished_steps_is_sent(service, kit):
+    def code(step):
+        try:
+            service.flows.do("database")
+            step.run("scan", int)
+            step.sleep("pause", 1)
+        except OSError:
+            service.flows.value.delay("alert")
+            raise
+
+    service.start(code)
+    service.flows.broken.add("database")
+    kit.run_for(2)
+    service.flows.broken.clear()
+    kit.run_to_the_end()
+    assert (service.state, service.done.count("alert")) == ("succeeded", 1)
+
+
+# Calls that may repeat work
+
+
+def with_new_argument(flows, numbers):
+    flows.value.delay(f"mail {next(numbers)}")
+
+
+def in_transaction(flows, _numbers):
+    flows.app.outbox.run_in_transaction("default", lambda opened: flows.value.apply_async(("mail 0",), session=opened))
+
+
+@pytest.mark.parametrize("send", [with_new_argument, in_transaction])
+def test_call_outside_step_fires_and_holds_the_workflow_until_it_is_patched(service, kit, cli, send):
+    send = partial(send, service.flows, count())
+
+    def code(step):
+        with suppress(Exception):
+            send()
+        step.sleep("pause", 1)
+
+    service.start(code)
+    assert "a call of value outside a step" in cli("tasks", "check", "--yes", code=1)
+    with is_held_for_call():
+        kit.run_for(100)
+    assert (service.state, service.done) == ("suspended", ["mail 0"])
+    assert "make it in a step" in cli("tasks", "show", "one")
+    service.release(lambda step: (step.patched("mail") and step.run("mail", send), step.sleep("pause", 1)))
+    kit.run_for(100)
+    assert (service.state, service.done) == ("succeeded", ["mail 0"])
+
+
+@pytest.mark.parametrize("send", [with_new_argument, in_transaction])
+@pytest.mark.parametrize("finished", [[], ["pack"]])
+def test_such_a_call_fails_a_retried_workflow(service, kit, send, finished):
+    send = partial(send, service.flows, count())
+
+    def code(step):
+        with suppress(InvalidInputError):
+            send()
+        for name in finished:
+            step.run(name, int)
+        service.do(step, "ship")
+
+    service.flows.broken.add("ship")
+    service.start(code)
+    service.flows.broken.clear()
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("failed", ["mail 0"])
+    assert "Make it in a step" in service.error
+
+
+@pytest.mark.parametrize(
+    ("then", "is_direct"),
+    [
+        (lambda step: step.wait_for("go"), True),
+        (lambda step: step.sleep("pause", 1), False),
+        (lambda _: None, True),
+        (lambda _: None, False),
+    ],
+    ids=["signal", "sleep", "retry", "retry with a function"],
+)
+@pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
+def test_a_refused_workflow_continues_once_its_calls_are_in_steps(service, kit, then, is_direct):
+    numbers = count()
+    delay = service.flows.value.delay
+
+    def code(send, step):
+        for _ in range(2):
+            send(step, f"mail {next(numbers)}")
+        step.run("pack", int)
+        then(step)
+        service.do(step, "ship")
+
+    service.flows.broken.add("ship")
+    service.start(partial(code, lambda _step, text: delay(text)))
+    service.flows.broken.clear()
+    service.signal("go")
+    kit.run_for(100)
+    assert service.state in {"suspended", "failed"}
+    service.release(partial(code, lambda step, text: step.run("mail", delay if is_direct else partial(delay), text)))
+    service.change("retry")
+    kit.run_for(100)
+    assert (service.state, service.done) == ("succeeded", ["mail 0", "mail 1", "ship"])
+
+
+def test_a_release_may_move_a_call_into_a_step(service):
+    service.start(lambda step: (service.flows.value.delay("mail"), step.wait_for("go")))
+    service.release(lambda step: (step.run("mail", service.flows.value.delay, "mail"), step.wait_for("go")))
+    service.signal("go")
+    assert (service.state, service.done) == ("succeeded", ["mail"])
+
+
+@pytest.mark.parametrize(
+    "pay",
+    [
+        lambda service, _: service.flows.value.delay("pay"),
+        lambda service, step: step.run("pay", service.flows.value.delay, "pay"),
+        lambda service, step: service.do(step, "pay"),
+    ],
+    ids=["call", "step with a call", "step"],
+)
+def test_work_from_beyond_the_wait_does_not_take_the_place_of_a_recorded_call(service, pay):
+    service.start(lambda step: (service.flows.value.delay("ask"), step.wait_for("review")))
+    service.release(partial(pay, service))
+    with pytest.warns(OutboxWarning, match="is held"):
+        service.signal("review", value=False)
+    assert (service.state, service.done) == ("suspended", ["ask"])
+
+
+def test_a_new_call_before_a_finished_step_fails_a_retried_workflow(service, kit):
+    def code(step):
+        step.run("pack", int)
+        service.do(step, "ship")
+
+    service.flows.broken.add("ship")
+    service.start(code)
+    service.release(lambda step: (service.flows.value.delay("mail"), code(step)))
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("failed", [])
+    assert "before the finished step 'pack'" in service.error
+
+
+def test_allow_makes_the_call_with_its_new_arguments(timed, kit):
+    service = Service(timed, allow="call-outside-step:process")
+    numbers = count()
+    service.start(lambda step: (with_new_argument(timed, numbers), step.sleep("pause", 1)))
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["mail 0", "mail 1"])
+
+
+# Workflows that release 0.8.0 has suspended
+
+
+@pytest.mark.parametrize("send", [with_new_argument, in_transaction])
+def test_calls_without_a_record_are_skipped_in_all_later_runs(service, kit, send):
+    send = partial(send, service.flows, count())
+    service.start(lambda step: (send(), step.sleep("first", 1), service.flows.value.delay("new"), step.sleep("end", 1)))
+    as_if_suspended_by_0_8(service)
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["mail 0", "new"])
+
+
+def test_a_call_that_replaces_a_sleep_is_not_taken_for_one_that_was_made(service, kit):
+    service.start(lambda step: step.sleep("trial", 1))
+    as_if_suspended_by_0_8(service)
+    service.release(lambda _: service.flows.value.delay("bill"))
+    with pytest.warns(OutboxWarning, match="is held"):
+        kit.run_for(10)
+    service.change("run", accept_changes=True)
+    assert (service.state, service.done) == ("succeeded", ["bill"])
+
+
+# Clean-up
+
+
+def releasing(service, work, step):
+    try:
+        work(step)
+    finally:
+        service.flows.value.delay("release")
+        service.outbox.revoke("timer")
+
+
+@pytest.mark.parametrize("work", [lambda _, step: step.wait_for("go"), lambda service, step: service.do(step, "ship")])
+def test_a_finally_block_makes_its_calls_only_when_the_task_really_leaves_it(service, kit, work):
+    timer = service.flows.value.apply_async(("timer",), task_id="timer", countdown=3_600)
+    service.flows.broken.add("ship")
+    service.start(partial(releasing, service, partial(work, service)))
+    assert (service.done, str(service.outbox.task(timer.id).task.state)) == ([], "scheduled")
+    service.flows.broken.clear()
+    service.signal("go")
+    kit.run_to_the_end()
+    assert (service.state, service.done.count("release"), "timer" in service.done) == ("succeeded", 1, False)
+
+
+def test_a_cancelled_task_makes_the_calls_of_its_finally_block(service):
+    def work(step):
+        step.run("first", lambda: bool(service.outbox.revoke("one")))
+        service.do(step, "second")
+
+    service.start(partial(releasing, service, work))
+    assert (service.state, service.done) == ("cancelled", ["release"])
+
+
+def test_a_shutdown_leaves_a_clean_up_call_to_the_next_run(service, monkeypatch):
+    answers = iter([True])
+    monkeypatch.setattr(service.outbox.tasks, "is_leaving", lambda: next(answers, False))
+    service.start(partial(releasing, service, lambda step: service.do(step, "ship")))
+    assert (service.state, service.done) == ("succeeded", ["ship", "release"])
