@@ -67,6 +67,8 @@ class Checks:
         self.is_strict = False
         self.on_failure: Callable[[Finding], None] = lambda _: None
         """Set in a worker, to count each failure."""
+        self.fail_run: Callable[[StrictModeError], None] = lambda _: None
+        """Set for a Celery app. It makes the running task fail with a refusal, even if the task catches that."""
         self.standing: dict[Finding, None] = {}
         """The findings about definitions, which hold for as long as the process runs."""
         self._allowed: set[str] = set()

@@ -13,7 +13,6 @@ from outbox_core.common.system import retry_transient
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
 from outbox_core.common.wait_budget import callers_commands, reserve_pause
-from outbox_core.engine.model.causes import current_work
 from outbox_core.engine.model.flow import DEFAULT_RETRIES
 from outbox_core.engine.model.job import Finished
 from outbox_core.engine.model.outcomes import settlement
@@ -38,8 +37,6 @@ from outbox_core.events.append import (
 )
 from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
 from outbox_core.events.staged_events import allocate_after_staged, stage_in_session
-from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.sql.uses import uses_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -49,7 +46,6 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
-    from outbox_core.errors import StrictModeError
     from outbox_core.events.model import NewEvent, TenantEvent
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
@@ -137,9 +133,6 @@ class OutboxTransaction(CheckedTransaction):
         """The app's response to failed checks. Only the outbox uses it."""
         return self._runtime.checks
 
-    def _note_refusal(self, error: StrictModeError) -> None:
-        fail_run(error)
-
     @property
     def published(self) -> Mapping[str, Appended]:
         """The appended events by id, available after the commit."""
@@ -210,19 +203,6 @@ class OutboxTransaction(CheckedTransaction):
         self._takes_events = False
         for appends in self._appends.values():
             tombstone_unused_sequences(appends.store, appends.unused_seqs)
-
-
-def fail_run(refusal: StrictModeError) -> None:
-    """Make the running task or bot fail, even if it catches the refusal.
-
-    A batch is left alone, because most of its calls may be correct. Its commit fails, and smaller batches follow.
-    """
-    jobs = current_work.get().jobs
-    if len(jobs) == 1:
-        uses = uses_of(jobs[0].effect)
-        uses.refusal = uses.refusal or refusal
-    if attempt := current_attempt.get():
-        attempt.stop_steps(refusal)
 
 
 @contextmanager

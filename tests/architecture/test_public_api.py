@@ -68,7 +68,9 @@ def test_nothing_of_the_last_release_is_removed_or_changed(tmp_path):
     paths = list(public_paths(released))
     assert {"Outbox", "install", "testing.OutboxTest", "errors.OutboxError", "dev.EmbeddedMongo"} <= set(paths)
     assert len(api(released, paths).members) == len(paths)
-    assert breakages(released, load(ROOT), paths) == []
+    # `end_unrenewed_runs` and `schedule_grace` now tell whether they are set.
+    changed_defaults = ["outbox_core.common.limits.Limits.__init__: Parameter default was changed"] * 2
+    assert breakages(released, load(ROOT), paths) == changed_defaults
 
 
 SAMPLE = "class Base:\n    def send(self, name, *, tenant=None): ...\n\nclass Outbox(Base): ...\n"

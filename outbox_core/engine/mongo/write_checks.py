@@ -35,11 +35,7 @@ def checked_write(client: object, session: object, operation: str, write: Callab
     if own_session is None or own_session.client is not client:
         return write()
     if session is None and not _is_called_by_store():
-        try:
-            _refuse(own_session, transaction.checks)
-        except StrictModeError as error:
-            transaction._note_refusal(error)  # noqa: SLF001 - not for the body
-            raise
+        _refuse(own_session, transaction.checks)
     result = write()
     if session is own_session and _has_changed_data(operation, result):
         note_batch_write()
@@ -68,7 +64,7 @@ def _check_async_write(client: object, session: object, operation: str) -> None:
 
 
 def _refuse(session: Any, checks: Checks) -> None:  # noqa: ANN401
-    """Fail the check. The session keeps the error, so that its transaction cannot commit if the body catches it."""
+    """Fail the check. Even if the body catches the error, the transaction cannot commit, and the task fails."""
     context = log_context()
     name = context.get("bot") or context.get("consumer", "")
     detail = f"{name or 'the body of a transaction'} writes to MongoDB without the session of its transaction"
@@ -76,6 +72,7 @@ def _refuse(session: Any, checks: Checks) -> None:  # noqa: ANN401
         checks.fail(Check.WRITE_WITHOUT_SESSION, name, detail, example=context.get("event_id", ""))
     except StrictModeError as error:
         session.outbox_refused_write = error
+        checks.fail_run(error)
         raise
 
 

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.runtime import EngineRuntime
-    from outbox_core.errors import StrictModeError
 
 
 _T = TypeVar("_T")
@@ -48,10 +47,6 @@ class CheckedTransaction:
     @property
     def checks(self) -> Checks:
         """The app's response to failed checks."""
-        raise NotImplementedError
-
-    def _note_refusal(self, error: StrictModeError) -> None:
-        """Make the running task or bot fail with the error of a refused write, even if it catches that."""
         raise NotImplementedError
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.checks import Checks
 from outbox_core.tasks.running.lifespan import Lifespan
+from outbox_core.tasks.sql.uses import fail_run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,6 +22,7 @@ class WorkerState:
         self.time_limits: tuple[float | None, float | None] = (None, None)
         self.lifespan = Lifespan()
         self.checks = Checks()
+        self.checks.fail_run = fail_run
         self.has_other_workers = False
         self.new_attempt: Callable[..., Any] | None = None
         """Replaces the class `Attempt` while the test kit injects faults."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.engine.model.causes import current_work
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sql.fingerprints import Fingerprint
@@ -48,6 +49,19 @@ def refusal_of(run: object) -> InvalidInputError | None:
     """Return the error with which a `run_once` of this run was refused."""
     uses = vars(run).get(_ATTRIBUTE)
     return None if uses is None else uses.refusal
+
+
+def fail_run(refusal: InvalidInputError) -> None:
+    """Make the running task or bot fail with a refusal, even if it catches that.
+
+    A batch of several calls is left alone, because most of them may be correct.
+    """
+    jobs = current_work.get().jobs
+    if len(jobs) == 1:
+        uses = uses_of(jobs[0].effect)
+        uses.refusal = uses.refusal or refusal
+    if attempt := current_attempt.get():
+        attempt.stop_steps(refusal)
 
 
 def raise_refusal(run: object) -> None:

@@ -12,10 +12,9 @@ from outbox_core.errors import (
     ContentionError,
     EventConflictError,
     InvalidInputError,
-    StrictModeError,
     UnclearCommitError,
 )
-from outbox_core.events.transaction import ConflictPauses, fail_run
+from outbox_core.events.transaction import ConflictPauses
 from outbox_core.tasks.steps.body_tasks import BodyTasks
 from outbox_core.tasks.steps.unawaited import never_awaited, requiring_awaits
 from outbox_core.tasks.task import outbox_of
@@ -47,9 +46,6 @@ async def transact_async(log: StepLog, step: StoredStep, body: Callable[[Any], o
                     return ended
             except (ContentionError, EventConflictError) as error:
                 pause_s = pauses.after(error)
-            except StrictModeError as error:
-                fail_run(error)
-                raise
             await asyncio.to_thread(runtime.clock.sleep, pause_s)
 
 
