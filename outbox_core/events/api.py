@@ -141,7 +141,7 @@ class EventMethods(TaskMethods):
         new_events = [one if isinstance(one, NewEvent) else event_of_fields(entropy, one, "events") for one in given]
 
         def restore(recorded: list[list[Any]] | None) -> list[Appended]:
-            return list(starmap(Appended, recorded or [(event.event_id, 0) for event in new_events]))
+            return list(starmap(Appended, recorded or [[event.event_id, 0] for event in new_events]))
 
         if is_made_by_task():
             send = partial(self._append, tenant, new_events, session)

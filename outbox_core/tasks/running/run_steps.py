@@ -19,7 +19,7 @@ from outbox_core.tasks.output.writing import RunOutput
 from outbox_core.tasks.sql.uses import refusal_of
 from outbox_core.tasks.steps.log import Suspension
 from outbox_core.tasks.steps.retrying import prepare_step_retries
-from outbox_core.tasks.steps.sent import SentCalls
+from outbox_core.tasks.steps.sent import SentCalls, digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -148,7 +148,7 @@ class RunSteps:
         with self._lock:
             log = self.log
             sent = self.sent = log.sent if log else self.sent or SentCalls()
-        return log.send_once(call) if log else sent.make(call, call.digest())
+        return log.send_once(call) if log else sent.make(call, digest_of(call))
 
     @property
     def _may_have_steps(self) -> bool:

@@ -18,8 +18,6 @@ from types import FunctionType, MemberDescriptorType, MethodType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from kombu.utils.encoding import safe_repr
-
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -36,7 +34,6 @@ _ID_CHARS = 200
 _LARGE_CHARS = 4_096
 _ID_NAMES = ("id", "_id", "pk")
 _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?")
-_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 _AS_TEXT = (Decimal, UUID, date, PurePath, Enum)
 
 
@@ -170,11 +167,6 @@ def by_name(hashes: str) -> dict[str, str]:
     size = _NAME_CHARS + _VALUE_CHARS
     entries = (hashes[start : start + size] for start in range(0, len(hashes), size))
     return {entry[:_NAME_CHARS]: entry[_NAME_CHARS:] for entry in entries}
-
-
-def call_digest(call: object) -> str:
-    """Return a hash of the whole of a call. Memory addresses are left out, because they differ between processes."""
-    return sha256(_ADDRESS.sub("", safe_repr(call)).encode(errors="replace")).hexdigest()[:12]
 
 
 def short_hash(value: object, chars: int) -> str:

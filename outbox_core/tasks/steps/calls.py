@@ -36,8 +36,9 @@ from outbox_core.tasks.canvas.signatures import (
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.output.streams import positions_after, sharing_stream
 from outbox_core.tasks.serialization import decode_message
-from outbox_core.tasks.steps.arguments import MAX_ITEMS, call_digest, hash_arguments
+from outbox_core.tasks.steps.arguments import MAX_ITEMS, hash_arguments
 from outbox_core.tasks.steps.errors import encode_error
+from outbox_core.tasks.steps.sent import call_digest
 from outbox_core.tasks.steps.values import encode_call_result
 from outbox_core.tasks.task import calling_task
 

@@ -24,9 +24,8 @@ from outbox_core.errors import AccessDeniedError, DefinitiveError, InvalidInputE
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.steps.argument_changes import ArgumentChanges, MisplacedArguments, SecondLook
 from outbox_core.tasks.steps.log import WAITS, Suspension, is_same_kind
-from outbox_core.tasks.steps.outside import is_sending_method
 from outbox_core.tasks.steps.retrying import RetryingStepLog
-from outbox_core.tasks.steps.sent import SentCalls
+from outbox_core.tasks.steps.sent import SentCalls, digest_of, is_sending_method
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -305,7 +304,7 @@ class CheckedStepLog(RetryingStepLog):
         """Make a call, event or signal, unless an earlier run has made it or the next run will."""
         if running := current_step.get():
             return self._send_in_step(call, running[1]) if running[1].key in self._moved_calls else call.send()
-        digest = call.digest()
+        digest = digest_of(call)
         if recorded := self.sent.take(call.what, digest, anywhere=not self.path.has_arrived):
             return call.restore(json.loads(recorded))
         if self.refusal is not None:
@@ -362,7 +361,7 @@ class CheckedStepLog(RetryingStepLog):
     def _send_in_step(self, call: Outgoing[Any], step: StoredStep) -> Any:
         """Skip a call that an earlier run has made outside the steps, before a release moved it into this step."""
         if step.kind is StepKind.RUN and not call.is_in_transaction():
-            recorded = self.sent.take(call.what, call.digest(), anywhere=False) or self.sent.take_refused(call.what)
+            recorded = self.sent.take(call.what, digest_of(call), anywhere=False) or self.sent.take_refused(call.what)
             if recorded:
                 return call.restore(json.loads(recorded))
         self._moved_calls.discard(step.key)

@@ -6,15 +6,10 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
-from celery import Task
-from celery.canvas import Signature
-
-from outbox_core.base import OutboxBase
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import assigned
 from outbox_core.tasks.current import current_attempt, current_step
 from outbox_core.tasks.sending.joining import transaction_of
-from outbox_core.tasks.steps.arguments import call_digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -23,8 +18,6 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-_SENDING_METHODS = {"delay", "apply_async", "publish", "signal", "append"}
-_SENDING_METHODS |= {f"a{name}" for name in _SENDING_METHODS}
 
 _is_covered: ContextVar[bool] = ContextVar("outbox_is_covered", default=False)
 """Whether the code is inside a `run_once`, or inside a call that the running task has already decided about."""
@@ -42,10 +35,6 @@ class Outgoing(NamedTuple, Generic[_T]):
     """Builds the result of `send` from its recorded JSON value, or a stand-in for that result from None."""
     session: object
 
-    def digest(self) -> str:
-        """Return the hash by which later runs recognize it."""
-        return call_digest((self.what, self.identity()))
-
     def is_in_transaction(self) -> bool:
         """Return whether it joins a transaction, which may still be rolled back."""
         return transaction_of(self.session, None) is not None
@@ -61,12 +50,6 @@ def send_once(call: Outgoing[_T]) -> _T:
     with assigned(_is_covered, value=True):
         result: _T = cast("CurrentAttempt", current_attempt.get()).send_once(call)
     return result
-
-
-def is_sending_method(function: object) -> bool:
-    """Return whether a step's function does nothing but make a call, event or signal, as `mail.delay` does."""
-    owner = getattr(function, "__self__", None)
-    return isinstance(owner, Task | Signature | OutboxBase) and getattr(function, "__name__", "") in _SENDING_METHODS
 
 
 def should_revoke() -> bool:

@@ -12,16 +12,22 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import sys
 import threading
 from collections import defaultdict, deque
 from contextvars import ContextVar
 from dataclasses import astuple, dataclass, field
+from hashlib import sha256
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from celery import Task
+from celery.canvas import Signature
 from celery.result import ResultBase
+from kombu.utils.encoding import safe_repr
 
+from outbox_core.base import OutboxBase
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.steps.arguments import short_hash
 
@@ -33,6 +39,9 @@ if TYPE_CHECKING:
 
 _LINES_PER_TEXT = 10_000
 _HASH_CHARS = 8
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+_SENDING_METHODS = {"delay", "apply_async", "publish", "signal", "append"}
+_SENDING_METHODS |= {f"a{name}" for name in _SENDING_METHODS}
 
 _ANY_ARGUMENTS = "any"
 """In place of the hash, for a call that an earlier release has made without a record."""
@@ -73,6 +82,23 @@ class _Section:
         while self.buffered and self.buffered[0][0].is_stored:
             _block, place, digest, result = self.buffered.popleft()
             self.add(place, digest, _as_json(result))
+
+
+def call_digest(call: object) -> str:
+    """Return a hash of the whole of a call. Memory addresses are left out, because they differ between processes."""
+    text: str = safe_repr(call)  # type: ignore[no-untyped-call]
+    return sha256(_ADDRESS.sub("", text).encode(errors="replace")).hexdigest()[:12]
+
+
+def digest_of(call: Outgoing[Any]) -> str:
+    """Return the hash by which later runs recognize a call."""
+    return call_digest((call.what, call.identity()))
+
+
+def is_sending_method(function: object) -> bool:
+    """Return whether a step's function does nothing but make a call, event or signal, as `mail.delay` does."""
+    owner = getattr(function, "__self__", None)
+    return isinstance(owner, Task | Signature | OutboxBase) and getattr(function, "__name__", "") in _SENDING_METHODS
 
 
 def _as_json(result: Any) -> str:

@@ -97,7 +97,8 @@ class SignalMethods(OutboxBase):
         if is_made_by_task():
             identity = (target, tenant, signal_id or value)
             send = partial(self.signal, target, name, value, signal_id=signal_id, tenant=tenant, session=session)
-            return send_once(Outgoing(f"the signal {name!r}", lambda: identity, send, lambda had: had, session))
+            call = Outgoing[bool | None](f"the signal {name!r}", lambda: identity, send, lambda had: had, session)
+            return send_once(call)
         signal_id = runtime.entropy.token() if signal_id is None else as_id(signal_id)
         require_event_id(signal_id, "signal_id")
         require_json(value, "the signal's value", runtime.limits.max_event_bytes)
