@@ -208,7 +208,8 @@ class Check(Enum):
         (
             "If a query, a flag or the time decides the task's path, read it in a step, or use `self.step.now()`. "
             "If a release has changed the task, keep the old path with `self.step.patched`, roll the release back, or "
-            "let a suspended call go on with `outbox tasks run --accept-changes`."
+            "let a suspended call go on with `outbox tasks run --accept-changes`. "
+            "Call `replace` only after the last finished step."
         ),
     )
     CALL_OUTSIDE_STEP = (

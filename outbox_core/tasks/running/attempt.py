@@ -497,8 +497,8 @@ class Attempt:
         return self._steps.send_once(call)
 
     def is_pausing(self) -> bool:
-        """See `CheckedStepLog.is_pausing`."""
-        return self._steps.log is not None and not self._state.body_ended and self._steps.log.is_pausing()
+        """See `OutsideCalls.is_pausing`."""
+        return self._steps.log is not None and not self._state.body_ended and self._steps.log.outside.is_pausing()
 
     def call_retrying(self, function: Callable[[], object]) -> object:
         """Call the task's function inside `autoretry_for`; see `RunSteps.call_retrying`."""

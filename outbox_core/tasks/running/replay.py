@@ -67,13 +67,6 @@ class _ReplayedSteps(CheckedStepLog):
         """End the replay at a step that may precede the wait, because its function must not run."""
         self._end_branch("a step that is not stored, in a parallel branch")
 
-    def is_pausing(self) -> bool:
-        """The replay's end skips the calls in `finally` blocks, as a wait does."""
-        return self.stopped is not None
-
-    def _record_sent(self) -> None:
-        """The calls outside steps would be recorded here."""
-
     def _leave_to_patched_worker(self) -> None:
         """The code that is checked will replace that worker's."""
 

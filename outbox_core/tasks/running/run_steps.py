@@ -72,7 +72,7 @@ class RunSteps:
                 self.log.is_inside_autoretry = self._is_inside_autoretry
                 for what in self._early_writes:
                     self.log.path.note_unrecorded(what)
-                self.log.sent = self.sent or self.log.sent
+                self.log.outside.sent = self.sent or self.log.outside.sent
         return self.log
 
     def _section(self) -> int | None:
@@ -147,8 +147,8 @@ class RunSteps:
             return call.send()
         with self._lock:
             log = self.log
-            sent = self.sent = log.sent if log else self.sent or SentCalls()
-        return log.send_once(call) if log else sent.make(call, digest_of(call))
+            sent = self.sent = log.outside.sent if log else self.sent or SentCalls()
+        return log.outside.send_once(call) if log else sent.make(call, digest_of(call))
 
     @property
     def _may_have_steps(self) -> bool:

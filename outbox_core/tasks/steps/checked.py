@@ -2,42 +2,37 @@
 
 from __future__ import annotations
 
-import json
 import math
-import sys
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from functools import cached_property, partial
+from functools import partial
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import Finding
 from outbox_core.common.system import retry_transient
-from outbox_core.engine.model.chunks import new_chunk
 from outbox_core.engine.model.outcomes import Postponed, Suspended
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.paths import END, REPLACEMENT, PathChange, place_of_step, split_label
-from outbox_core.engine.workflows.steps import MAX_STEPS, SentRecord, StepKind
-from outbox_core.errors import AccessDeniedError, DefinitiveError, InvalidInputError, RetryLater, StrictModeError
+from outbox_core.engine.workflows.steps import MAX_STEPS, StepKind
+from outbox_core.errors import AccessDeniedError, InvalidInputError, RetryLater, StrictModeError
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.steps.argument_changes import ArgumentChanges, MisplacedArguments, SecondLook
 from outbox_core.tasks.steps.log import WAITS, Suspension, is_same_kind
 from outbox_core.tasks.steps.retrying import RetryingStepLog
-from outbox_core.tasks.steps.sent import SentCalls, digest_of, is_sending_method
+from outbox_core.tasks.steps.sending import OutsideCalls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.engine.workflows.steps import StepKey, StoredStep
+    from outbox_core.engine.model.chunks import Chunk
+    from outbox_core.engine.workflows.steps import SentRecord, StepKey, StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.steps.arguments import Arguments, Given
-    from outbox_core.tasks.steps.outside import Outgoing
 
 _SECOND_LOOK = timedelta(seconds=2)
-_SENT_CHARS = 500
-"""The length above which a record of calls is stored in a chunk, so that the task's document stays small."""
 
 
 class CheckedStepLog(RetryingStepLog):
@@ -52,14 +47,7 @@ class CheckedStepLog(RetryingStepLog):
         self._keys = ArgumentChanges(self._workflow)
         self._misplaced = MisplacedArguments(self._workflow, task.request.args or (), task.request.kwargs or {})
         self._second_look = SecondLook(self._workflow)
-        self.sent = SentCalls()
-        if self._workflow.sent:
-            self.sent.load(self._read_sent())
-        self._next_record = max(self._workflow.sent, default=-1) + 1
-        self._sending_steps: set[StepKey] = set()
-        """The steps whose function only makes a call, as `mail.delay` does."""
-        self._moved_calls: set[StepKey] = set()
-        """The new steps into which a release has moved a recorded call."""
+        self.outside = OutsideCalls(self, self._workflow.sent)
         self._earlier_handlers: list[str] = []
         """The names of the steps that have handled an earlier failure of a step that this run has repeated."""
         self._repeatable: set[StepKey] = set()
@@ -76,13 +64,13 @@ class CheckedStepLog(RetryingStepLog):
         if self.refusal is not None:
             raise self.refusal
         stored = self._steps.get((name, number))
-        if self.sent.has_new_calls and (stored or not self.sent.has_assumed):
-            self.sent.note_followed(self._positions.get((name, number), self._next_position))
+        if self.outside.sent.has_new_calls and (stored or not self.outside.sent.has_assumed):
+            self.outside.sent.note_followed(self._positions.get((name, number), self._next_position))
         self._check_late_undo(name)
         place = place_of_step(name, number)
         if stored is None and kind is not StepKind.SLEEP:  # Another sleep may be the open one under a new name.
             self._pass_sleep_if_over()
-        if stored is None and self._workflow.sent and self._is_moved_call((name, number)):
+        if stored is None and self._workflow.sent and self._takes_over_call((name, number)):
             self._leave_to_patched_worker()
         elif self.path.expected and self._leaves_path(stored, kind) and not self.path.may_repeat(place):
             self.leave_path(place if stored is None or stored.kind is kind else f"{place} as a {kind} step")
@@ -119,7 +107,7 @@ class CheckedStepLog(RetryingStepLog):
         if not self._may_omit_wait or self._may_begin_new_step():
             return
         step = self.path.expected_step()
-        if step is None or self.sent.has_assumed or self.sent.has_calls_after(self.path.last_reached):
+        if step is None or self.outside.sent.has_assumed or self.outside.sent.has_calls_after(self.path.last_reached):
             return
         if self._is_sleep_over(step) and self.path.has_passed_finished_steps():
             self._leave_to_patched_worker()
@@ -142,7 +130,7 @@ class CheckedStepLog(RetryingStepLog):
         has_followers = bool(request.callbacks or request.chain or request.chord or self.run.call.members)
         has_unfinished_calls = step.kind is StepKind.CALL and not step.has_result
         is_abandoning = has_unfinished_calls or (has_followers and not self._is_sleep_over(step))
-        if is_abandoning or self.sent.has_assumed or not self._may_omit_wait:
+        if is_abandoning or self.outside.sent.has_assumed or not self._may_omit_wait:
             self.leave_path(END)
         self._leave_to_patched_worker()
 
@@ -153,7 +141,8 @@ class CheckedStepLog(RetryingStepLog):
             return
         if step := self.path.step_ahead():
             self._fail(check, f"{what} before step {step.label!r}, which an earlier run has finished")
-        elif self.path.may_be_behind and not self.has_progressed and self.sent.has_calls_after(self.path.last_reached):
+        has_calls_ahead = self.outside.sent.has_calls_after(self.path.last_reached)
+        if has_calls_ahead and self.path.may_be_behind and not self.has_progressed:
             self._fail(check, f"{what} before a call that an earlier run has made")
 
     def leave_path(self, place: str, check: Check = Check.WORKFLOW_CHANGED) -> None:
@@ -300,120 +289,49 @@ class CheckedStepLog(RetryingStepLog):
 
     # Calls and writes outside steps
 
-    def send_once(self, call: Outgoing[Any]) -> Any:
-        """Make a call, event or signal, unless an earlier run has made it or the next run will."""
-        if running := current_step.get():
-            return self._send_in_step(call, running[1]) if running[1].key in self._moved_calls else call.send()
-        digest = digest_of(call)
-        if recorded := self.sent.take(call.what, digest, anywhere=not self.path.has_arrived):
-            return call.restore(json.loads(recorded))
-        if self.refusal is not None:
-            raise self.refusal
-        if self.stopped is not None:
-            return call.restore(None) if self.is_pausing() else call.send()
-        # An error from outside the steps need not have occurred in an earlier run, and nor need its handler's calls.
-        error = sys.exception()
-        is_in_new_handler = error is not None and not any(self._causes(error))
-        wait = self.path.expected
-        if wait and not (wait.follows_no_call or self.has_progressed or is_in_new_handler):
-            return self.sent.assume_made(call)
-        if not self.sent.has_raised(call.what, digest):
-            with self._lock:
-                self._check_new_call(call.what, is_in_new_handler=is_in_new_handler)
-        return self.sent.make(call, digest)
+    def check_new_call(self, what: str, *, is_repeated: bool) -> None:
+        """Hold or fail the task if a call without a record may repeat work, or may come from beyond the open wait.
 
-    def _check_new_call(self, what: str, *, is_in_new_handler: bool) -> None:
-        """Hold or fail the task if a call without a record may repeat work, or may come from beyond the open wait."""
+        The call `is_repeated` if an earlier run has made one of its kind at this place.
+        """
         check = Check.CALL_OUTSIDE_STEP
-        is_repeated = self.sent.has_other(what)
-        if self._checks.allows(check, self.task.name) or (is_in_new_handler and not is_repeated):
+        if self._checks.allows(check, self.task.name):
             return
-        if is_repeated:
-            self.sent.note_refused(what)
-            self.leave_path(f"{what} outside a step", check)
-            self._fail(check, f"an earlier run made {what} outside a step, with other arguments or in a transaction")
-        self._pass_sleep_if_over()
-        if not self._may_begin_new_step():
-            self.leave_path(f"{what} outside a step", check)
-        branch = self._numbers.branch(with_others=False)
-        if branch.is_body and not branch.has_others and (step := self.path.step_ahead()):
-            self._fail(check, f"{what} is made outside a step, before the finished step {step.label!r}")
+        with self._lock:
+            if is_repeated:
+                self.outside.sent.note_refused(what)
+                self.leave_path(f"{what} outside a step", check)
+                self._fail(check, f"an earlier run made {what} outside a step with other arguments or in a transaction")
+            self._pass_sleep_if_over()
+            if not self._may_begin_new_step():
+                self.leave_path(f"{what} outside a step", check)
+            branch = self._numbers.branch(with_others=False)
+            if branch.is_body and not branch.has_others and (step := self.path.step_ahead()):
+                self._fail(check, f"{what} is made outside a step, before the finished step {step.label!r}")
 
     def arguments(self, key: StepKey, given: Given) -> Arguments:
-        """Also note a step whose function only makes a call."""
-        if self._workflow.sent and is_sending_method(given.function):
-            self._sending_steps.add(key)
+        """Also note the step's function."""
+        self.outside.note_function(key, given.function)
         return super().arguments(key, given)
 
-    def _is_moved_call(self, key: StepKey) -> bool:
-        """Note whether a new step stands where an earlier run made a call, and return whether it may run at once.
-
-        Any other function could be work that belongs after the open wait, so it may run only if that cannot skip an
-        answer, and if the task was refused for this call.
-        """
-        if not self.sent.expects_call():
-            return False
-        self._moved_calls.add(key)
+    def _takes_over_call(self, key: StepKey) -> bool:
         wait = self.path.expected_step()
-        is_sleep_over = wait is not None and self._is_sleep_over(wait)
-        return key in self._sending_steps or (is_sleep_over and self.sent.expects_call(was_refused=True))
-
-    def _send_in_step(self, call: Outgoing[Any], step: StoredStep) -> Any:
-        """Skip a call that an earlier run has made outside the steps, before a release moved it into this step."""
-        if step.kind is StepKind.RUN and not call.is_in_transaction():
-            recorded = self.sent.take(call.what, digest_of(call), anywhere=False) or self.sent.take_refused(call.what)
-            if recorded:
-                return call.restore(json.loads(recorded))
-        self._moved_calls.discard(step.key)
-        if step.key in self._sending_steps and not self._may_begin_new_step():
-            self.leave_path(place_of_step(*step.key))
-        return call.send()
+        return self.outside.takes_over_call(key, is_sleep_over=wait is not None and self._is_sleep_over(wait))
 
     def _note_passed(self, step: StoredStep) -> None:
         super()._note_passed(step)
-        if step.key not in self._moved_calls or not self.sent.expects_call():  # The next step may have the next call.
-            self.sent.note_passed(step.label)
-
-    def is_pausing(self) -> bool:
-        """Return whether the run is ending early, and a later one will come to the same code.
-
-        A `finally` block then runs too soon. A cancelled task has no later run.
-        """
-        return self.stopped is not None and not self._is_revoked
-
-    @cached_property
-    def _is_revoked(self) -> bool:
-        read = partial(self.run.store.effects.relatives, [self.run.effect.task_id])
-        return any(task.is_revoked for task in retry_transient(self.run.runtime.clock, math.inf, read))
+        self.outside.note_passed(step)
 
     def record_caught(self) -> None:
         """Also record the calls outside steps that a step has followed."""
         super().record_caught()
-        self._record_sent()
+        self.outside.store()
 
-    def _record_sent(self) -> None:
-        with self._writing:
-            records, chunks = {}, []
-            for position, text in self.sent.take_texts():
-                record = SentRecord(position, text)
-                if len(text) > _SENT_CHARS:
-                    chunks.append(new_chunk(self.run.effect.tenant_id, text))
-                    record = SentRecord(position, chunk_id=chunks[-1].chunk_id)
-                records[self._next_record] = record
-                self._next_record += 1
-            if chunks:
-                self._store_chunks(chunks)
-            if records:
-                self._patiently(partial(self.run.store.effects.record_sent, self.run.claim, records))
-
-    def _read_sent(self) -> list[tuple[int, str]]:
-        records = [record for _number, record in sorted(self._workflow.sent.items())]
-        ids = [record.chunk_id for record in records if record.chunk_id]
-        read = partial(self.run.store.effects.chunks, ids)
-        texts = retry_transient(self.run.runtime.clock, math.inf, read, retry_denied=True) if ids else {}
-        if not texts.keys() >= set(ids):
-            raise DefinitiveError("the record of the calls outside steps is missing from the collection `chunks`")
-        return [(record.position, record.text or texts[record.chunk_id]) for record in records]
+    def store_sent(self, records: Mapping[int, SentRecord], chunks: Sequence[Chunk]) -> None:
+        """Write records of calls outside steps, after the chunks that they refer to."""
+        if chunks:
+            self._store_chunks(chunks)
+        self._patiently(partial(self.run.store.effects.record_sent, self.run.claim, records))
 
     def check_write(self, what: str) -> None:
         """Check a write that no earlier run has made, as a step that is not stored is checked."""
@@ -452,10 +370,10 @@ class CheckedStepLog(RetryingStepLog):
                 self._check_late_undo("")
                 self._check_shortened_loops()
         if not has_returned or self.stopped is not None or self.refusal is not None:
-            if (self._held or self.refusal or self._second_look.wanted) and not self.sent.has_assumed:
-                self.sent.note_followed(self._next_position)  # Otherwise each further try would repeat them.
+            if (self._held or self.refusal or self._second_look.wanted) and not self.outside.sent.has_assumed:
+                self.outside.sent.note_followed(self._next_position)  # Otherwise each further try would repeat them.
             with suppress(Suspension):
-                self._record_sent()
+                self.outside.store()
             with suppress(Suspension):
                 self._store_kept_errors(error)
                 self.store_undos()

@@ -231,7 +231,7 @@ class StepLog:
         self._raised.clear()
         if (name, number) not in self._known and len(self._known) >= MAX_STEPS:
             raise InvalidInputError(
-                f"task {self.task.name}: a task has at most {MAX_STEPS} steps; continue in another with self.replace"
+                f"task {self.task.name}: a task has at most {MAX_STEPS} steps; continue with self.replace after them"
             )
         self._known.add((name, number))
         step = self._steps.get((name, number))

@@ -60,5 +60,5 @@ class PassingStepLog(CheckedStepLog):
     def _is_unusual(self, key: StepKey) -> bool:
         has_ended = self.stopped or self.refusal or self._closed
         is_busy = self.in_progress or self.unawaited or self._raised or self._cancelled or sys.exception()
-        has_doubt = self.sent.has_new_calls or self._late_undo or self._values.has_changed(key[0])
+        has_doubt = self.outside.sent.has_new_calls or self._late_undo or self._values.has_changed(key[0])
         return bool(has_ended or is_busy or has_doubt) or self.path.is_expected(*key)

@@ -22,12 +22,9 @@ from hashlib import sha256
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celery import Task
-from celery.canvas import Signature
 from celery.result import ResultBase
 from kombu.utils.encoding import safe_repr
 
-from outbox_core.base import OutboxBase
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.steps.arguments import short_hash
 
@@ -40,8 +37,6 @@ if TYPE_CHECKING:
 _LINES_PER_TEXT = 10_000
 _HASH_CHARS = 8
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
-_SENDING_METHODS = {"delay", "apply_async", "publish", "signal", "append"}
-_SENDING_METHODS |= {f"a{name}" for name in _SENDING_METHODS}
 
 _ANY_ARGUMENTS = "any"
 """In place of the hash, for a call that an earlier release has made without a record."""
@@ -93,12 +88,6 @@ def call_digest(call: object) -> str:
 def digest_of(call: Outgoing[Any]) -> str:
     """Return the hash by which later runs recognize a call."""
     return call_digest((call.what, call.identity()))
-
-
-def is_sending_method(function: object) -> bool:
-    """Return whether a step's function does nothing but make a call, event or signal, as `mail.delay` does."""
-    owner = getattr(function, "__self__", None)
-    return isinstance(owner, Task | Signature | OutboxBase) and getattr(function, "__name__", "") in _SENDING_METHODS
 
 
 def _as_json(result: Any) -> str:
