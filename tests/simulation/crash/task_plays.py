@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextvars import ContextVar
+from itertools import groupby
 from types import SimpleNamespace
 
 from celery import Celery, chord
@@ -254,6 +255,18 @@ def _audited_with_the_change(scene):
     yield from _ends_with(endings.get("".join(audits), DONE))(scene)
 
 
+def _stored_in_order(scene):
+    _stored(become, {"signature": step.s(retries=1)}, ordering_key="order")(scene)
+    _stored(task_id="next", ordering_key="order")(scene)
+    scene.store.effects.unblock()
+
+
+def _replacement_precedes_next(scene):
+    if (order := [task_id for task_id, _runs in groupby(run[0] for run in scene.task_runs)]) != ["first", "next"]:
+        yield f"the calls of one key ran as {order}"
+    yield from _ends_with(("delivered", 1), DONE)(scene)
+
+
 def _play(name, prepare, check, act=_run, **more):
     claims = CLAIM if act is _run else ""
     fixed = {"rules": lambda _: (), "tasks": _tasks, "promises": ("T02", "T04"), "claims": claims}
@@ -298,6 +311,7 @@ OF_TASKS = (
         _stored(become, {"signature": step.s().set(task_id="a") | step.s()}, chain=[step.s().set(task_id="next")]),
         _runs("a", "first", "next"),
     ),
+    _play("ordered replace", _stored_in_order, _replacement_precedes_next),
     *(
         _play(f"task {one}", _stored(countdown=600), _audited_with_the_change, _in_bulk(one))
         for one in ("cancel_many", "run_many_now")
