@@ -251,17 +251,17 @@ def paging(flows, ledger, **options):
     return flows.flow(pay, **options)
 
 
-def test_receipt_arguments_changed_fires(flows, ledger):
+def test_receipt_arguments_changed_fires_unless_it_is_allowed(flows, ledger):
     task = paging(flows, ledger, autoretry_for=(Exception,))
-    result = task.delay(0)
-    with pytest.warns(OutboxWarning, match=CHANGED):
-        flows.work()
-    assert flows.result(result) == 1
-
     result = task.delay(0)
     flows.work()
     with pytest.raises(StrictModeError, match=f"{CHANGED}:pay"):
         flows.result(result)
+
+    install(flows.app, allow=f"{CHANGED}:pay")
+    result = task.delay(0)
+    flows.work()
+    assert flows.result(result) == 2
 
 
 def test_changed_arguments_are_found_in_eager_calls_and_batches(flows, ledger):

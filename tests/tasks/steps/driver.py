@@ -5,6 +5,7 @@ import random
 from collections import deque
 from contextlib import nullcontext, suppress
 from datetime import timedelta
+from functools import partial
 
 from outbox_core import EffectNotFoundError, InvalidInputError
 from outbox_core.errors import RunCancelledError
@@ -127,7 +128,7 @@ class Driver:
         self.ledger.write("held", seconds=1 + 2 * draw)
 
     def retry(self, draw):
-        """Retry one failed task, or all. What has been stopped is left alone."""
+        """Retry one failed task, or all, with the steps that a refusal names. What has been stopped is left alone."""
         failed = sorted(task_id for task_id, state in self.states().items() if state == "failed")
         if not failed or self.ledger.count("stopped"):
             return False
@@ -135,8 +136,10 @@ class Driver:
         failed.sort(key=lambda task_id: order.index(task_id) if task_id in order else -1)
         for task_id in failed if draw > 0.7 else [failed[int(draw / 0.71 * len(failed))]]:
             self.ledger.write("retried", task_id=task_id)
-            self.outbox.find_tasks(task_id, tenant=self.tenant).change("retry", **OPERATOR)
-            self.ledger.write("retry returned")
+            retry = partial(self.outbox.find_tasks(task_id, tenant=self.tenant).change, "retry", **OPERATOR)
+            if despite := retry().needs_despite:
+                retry(despite=despite)
+            self.ledger.write("retry returned", despite=despite)
         return True
 
     def stop(self, how):

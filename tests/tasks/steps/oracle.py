@@ -104,6 +104,26 @@ class _Judge:
             if undone and later and root not in [one["task_id"] for one in self.between(last_run, later[0], "retried")]:
                 yield f"{root} went on by itself after it had undone its work"
 
+    def rule_1_an_operator_must_name_the_step_that_has_undone_the_work(self):
+        """The operator may name it in the retry of the task's caller."""
+        if self.program.get("allows_retries"):
+            yield from (f"a retry needed {one['despite']}" for one in self.of("retry returned") if one["despite"])
+            return
+        for raised in self.of("raised") if self.exact else ():
+            later = [run for run in self.of("run", node=raised["node"]) if run["index"] > raised["index"]]
+            if later and self.of("handled", run=raised["run"], operation=raised["operation"]):
+                named = [name for one in self.between(raised, later[0], "retry returned") for name in one["despite"]]
+                if f"{raised['operation']} handled" not in named:
+                    yield f"{raised['node']} ran again, although the handler of {raised['operation']} was not named"
+
+    def rule_1_a_result_that_cannot_be_stored_fails_the_task_even_if_it_is_caught(self):
+        for done in self.of("done", unstorable=True) if self.exact else ():
+            if any(one["index"] > done["index"] for one in self.of("began", "saw", "finished", run=done["run"])):
+                yield f"{done['node']} went on after the result of {done['step']}"
+            following = [one for one in self.of("run", "failed", node=done["node"]) if one["index"] > done["index"]]
+            if following and following[0]["kind"] == "run" and not self.between(done, following[0], "crash"):
+                yield f"{done['node']} was retried automatically after the result of {done['step']}"
+
     def rule_1_retries_finish_the_program(self):
         replacing = [node for node in _replacements(self.program["root"]) if self.of("ignored", node=node["name"])]
         expected = "cancelled" if replacing else "succeeded"
@@ -297,7 +317,7 @@ class _JudgeOfRetrySteps(_Judge):
     def attempts(self, failure):
         """Return how often a step has failed up to this entry, since its task was last started or restarted.
 
-        Only a last error renews the retries, so the handler of an unstorable result shares them with that step.
+        Release 0.7.0 lets a task handle an unstorable result. Its handler then shares the retries of that step.
         """
         steps = {failure["step"]}
         handled = failure["step"].removesuffix(" handled")

@@ -54,7 +54,7 @@ class ReleaseDriver:
         self.work()
 
     def replace_all_workers(self):
-        """Deploy the new release while two calls are in their first wait."""
+        """Deploy the new release while two calls are in their first wait, or have failed."""
         self.start_call()
         self.work()
         self.check(NEW)
@@ -155,7 +155,7 @@ class ReleaseDriver:
         name = f"call{len(self.tenants)}"
         self.tenants[name] = self.dice.choice(TENANTS)
         signature = self.task.si(name, self.dice.randrange(5), 0)
-        if self.plan.is_0_7 and self.dice.random() < 0.4:
+        if self.dice.random() < 0.4:
             signature.link(self.task.app.tasks["follower"].si())
             self.write("linked", call=name)
         signature.apply_async(task_id=name, tenant=self.tenants[name])
@@ -163,7 +163,10 @@ class ReleaseDriver:
     def act(self, name, call, draw):
         """A draw of 0 does whatever the call needs in order to continue."""
         if call.state == "failed":
-            if draw < 0.5 and self.change(name, "retry"):
+            if call.is_refused and draw < 0.15:
+                self.change(name, "retry", from_start=True)
+                self.write("restarted", call=name)
+            elif draw < 0.5 and self.change(name, "retry"):
                 self.write("retried", call=name)
         elif call.is_held:
             if draw < 0.15 and self.change(name, "run", accept_changes=True):

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.errors import StrictModeError
 from tests.tasks.steps.release_interpreter import FatalError
 from tests.tasks.steps.release_plans import CLEANED, NEW, OLD, WAITS
 
@@ -32,6 +33,9 @@ class Call:
 
     `raised_beside_wait` are the steps whose failure the last run raised in one branch, before another branch began the
     open wait. Such a failure is stored, so the next run raises it before that wait, whatever its release.
+
+    A call `may_be_refused` if its last run had no open wait, and ended without reaching a finished step. It may have
+    gone past that step on another path, except in a "shortened" plan. There it `is_refused`, and must fail.
     """
 
     round: int = 0
@@ -51,6 +55,8 @@ class Call:
     raised_beside_wait: set = field(default_factory=set)
     has_replay_raised_again: bool = False
     is_held: bool = False
+    may_be_refused: bool = False
+    is_refused: bool = False
     state: str = "unfinished"
 
     @property
@@ -79,6 +85,7 @@ class Oracle:
         call = self.calls[run.call]
         if run.round != call.round:
             self.require(call.wait is None, run.call, "was replaced before its open wait")
+            self.require(not call.is_refused, run.call, "was replaced before a finished step")
             call = self.calls[run.call] = Call(round=run.round)
         _JudgedRun(self, call, run).judge()
         self._begun |= {(run.call, run.round, key) for key in call.begun}
@@ -96,14 +103,21 @@ class Oracle:
 
     def succeeded(self, call):
         self.require(self.calls[call].wait is None, call, "succeeded before its open wait")
+        self.require(not self.calls[call].is_refused, call, "succeeded before a finished step")
         self.calls[call].state = "succeeded"
 
     def failed(self, call, error):
-        self.require(isinstance(error, FatalError), call, f"failed with {error!r}")
-        self.calls[call].state = "failed"
+        one = self.calls[call]
+        expected = StrictModeError if one.may_be_refused else FatalError
+        self.require(isinstance(error, expected), call, f"failed with {error!r}")
+        self.counts["refused"] += one.may_be_refused
+        one.state, one.is_held, one.is_refused = "failed", False, one.may_be_refused
 
     def retried(self, call):
         self.calls[call].state = "unfinished"
+
+    def restarted(self, call):
+        self.calls[call] = Call(round=self.calls[call].round)
 
     def accepted(self, call):
         one = self.calls[call]
@@ -144,7 +158,7 @@ class Oracle:
         """Return whether a release may fail to lead a call back to its open wait."""
         if self.plan.style == "unchanged" or call.advanced_by <= {release}:
             return False
-        if self.plan.style == "unpatched":
+        if self.plan.style in {"unpatched", "shortened"}:
             return True
         if release == OLD:
             return True in call.answers.values() or call.has_changed_paths
@@ -167,7 +181,7 @@ class _JudgedRun:
         self.passed = set()
         self.raised = set()
         self.answers = {}
-        self.is_held = self.has_reported(Check.WORKFLOW_CHANGED)
+        self.is_held = self.has_reported(Check.WORKFLOW_CHANGED) and bool(call.wait or call.doubtful)
         self.is_leaving = False
         self.has_departed = False
 
@@ -179,6 +193,7 @@ class _JudgedRun:
         self.counts["runs"] += 1
         call.ran_on.add(run.release)
         call.raised_beside_wait = set()
+        call.may_be_refused = call.is_refused = False
         for event, details in run.events:
             if method := getattr(self, f"on_{event}", None):
                 method(**details)
@@ -212,31 +227,32 @@ class _JudgedRun:
         self.call.begun.add(key)
         self.advance()
 
-    # The runs that `strict="0.7"` does not hold
+    # The runs that are not held
 
     def has_slept(self, key):
         return self.call.sleep_ends.get(key, inf) <= self.run.at
 
     def has_ended(self, key):
-        return key in self.call.finished or key in self.call.ended or self.has_slept(key)
+        has_child_ended = (self.run.call, self.run.round, key) in self.oracle.child_ends
+        return key in self.call.finished or key in self.call.ended or self.has_slept(key) or has_child_ended
 
     @property
     def child_ended_at(self):
         return self.oracle.child_ends.get((self.run.call, self.run.round, self.expected.key))
 
     def may_return(self):
-        """A run may return before its wait, unless that abandons a called task or starts a follower early."""
+        """With `allow`, a run may return, unless that abandons a called task or starts a follower early."""
         if self.expected.kind == "call" and self.child_ended_at is None:
             return False
         return self.has_slept(self.expected.key) or self.run.call not in self.oracle.with_links
 
     def depart(self, kind):
         """The run comes to something new before its open wait: a kind of step, "replace" or "return"."""
-        wait, call = self.expected, self.call
-        if wait is None or self.has_departed or self.is_leaving or not self.oracle.plan.is_0_7:
+        wait, call, plan = self.expected, self.call, self.oracle.plan
+        if wait is None or self.has_departed or self.is_leaving:
             return
         self.has_departed = True
-        if kind == "return":
+        if kind == "return" and plan.allows_return:
             may_continue = self.may_return()
             must_continue = may_continue and self.child_ended_at != self.run.at  # Its result may be on its way.
         else:
@@ -245,7 +261,7 @@ class _JudgedRun:
         self.counts[f"{kind} before {wait.kind}: {'may continue' if may_continue else 'must be held'}"] += 1
         if self.is_held:
             self.require(not must_continue, f"was held at a {kind}, although it may omit {wait.key}")
-        elif may_continue and self.has_reported(Check.STEP_NOT_REACHED):
+        elif may_continue and (plan.allows_return or self.has_reported(Check.STEP_NOT_REACHED)):
             self.omit(wait)
 
     def omit(self, wait):
@@ -260,6 +276,10 @@ class _JudgedRun:
     # Events
 
     def on_end(self, is_replaced):
+        call, plan = self.call, self.oracle.plan
+        is_early = call.wait is None and call.finished - self.reached and (is_replaced or not plan.allows_return)
+        call.may_be_refused = bool(is_early) and self.oracle.may_hold(call, self.run.release)
+        call.is_refused = call.may_be_refused and plan.style == "shortened"
         self.depart("replace" if is_replaced else "return")
 
     def on_raised(self, key):
@@ -354,7 +374,9 @@ class _JudgedRun:
 
     def on_reported(self, check):
         call, release = self.call, self.run.release
-        if check is Check.STEP_NOT_REACHED and self.oracle.plan.is_0_7 and self.oracle.may_hold(call, release):
+        if check is Check.STEP_NOT_REACHED and self.oracle.may_hold(call, release):
+            return
+        if check is Check.WORKFLOW_CHANGED and call.may_be_refused:
             return
         if check is not Check.WORKFLOW_CHANGED:
             self.require(self.oracle.plan.style == "unpatched" or call.has_changed_paths, f"failed the check {check}")

@@ -19,9 +19,10 @@ _AROUND_A_WAIT = list(product((None, "run", "sleep"), ("early", "late"), WAITS))
 
 @dataclass(frozen=True)
 class Plan:
-    """`style` is "unchanged", "unpatched" or "patched". A call replaces itself until it has run `rounds` times.
+    """`style` is "unchanged", "unpatched", "patched" or "shortened".
 
-    With `is_0_7`, the app has `strict="0.7"`, some calls have a link, and the task may have `retry_steps`.
+    A call replaces itself until it has run `rounds` times.
+    With `allows_return`, the app allows `step-not-reached`. Without `retry_steps`, the task opts out of that default.
     With `resumes`, all workers are replaced at once, and the calls resume "early" or "late", after their waits.
     """
 
@@ -31,17 +32,26 @@ class Plan:
     deploys: tuple
     is_async: bool
     rounds: int
-    is_0_7: bool = False
+    allows_return: bool = False
     retry_steps: bool = False
     resumes: str = ""
 
 
-def generate(seed, *, is_0_7=False):
-    plan = _Generator(seed).plan()
-    if not is_0_7:
-        return plan
-    plan = replace(plan, is_0_7=True, retry_steps=seed % 3 == 0)
+def generate(seed, *, allows_return=False):
+    plan = replace(_Generator(seed).plan(), allows_return=allows_return, retry_steps=seed % 3 == 0)
+    if seed % 12 in {4, 6}:
+        return _around_a_failure(plan)
     return _around_a_wait(plan) if seed % 2 else plan
+
+
+def _around_a_failure(plan):
+    """Return a plan whose new release ends before a step that fails, and perhaps before a finished step too."""
+    generator = _Generator(plan.seed)
+    dice = generator.dice
+    old = [generator.step("run", 2) | {"failure": failure} for failure in (None, None, dice.choice(("retry", "fail")))]
+    new = old[: dice.choice((1, 1, 2))]
+    plan = replace(plan, style="shortened", releases=(old, new, new), deploys=dice.choice(((NEW,), (NEW, OLD))))
+    return replace(plan, resumes="late")
 
 
 def _around_a_wait(plan):

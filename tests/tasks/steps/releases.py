@@ -10,9 +10,9 @@ OPERATOR = {"by": "operator", "why": "a test"}
 class Service:
     """`release` sets the function of the task `process`, which takes `self.step`."""
 
-    def __init__(self, flows, *, strict=False, allow=(), is_async=False, **options):
+    def __init__(self, flows, *, allow=(), is_async=False, **options):
         self.flows = flows
-        self.outbox = install(flows.app, strict=strict, allow=allow)
+        self.outbox = install(flows.app, allow=allow)
         self._code = None
 
         def process(task):

@@ -1,6 +1,7 @@
 """Steps, sleeps and calls, on the test kit's clock and on MongoDB."""
 
 import asyncio
+import contextvars
 import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -12,7 +13,7 @@ from celery import Task, chord, group, signals
 from celery.app.trace import build_tracer
 from celery.exceptions import Ignore
 
-from outbox_core import ConfigurationError, InvalidInputError, StepTimeoutError
+from outbox_core import ConfigurationError, InvalidInputError, StepTimeoutError, install
 from outbox_core.engine.run.event_loop import task_loop
 from outbox_core.engine.workflows import steps as limits
 from outbox_core.tasks.current import current_attempt
@@ -51,6 +52,7 @@ def test_a_retry_and_a_replay_repeat_only_the_failed_step(flows):
 
 
 def test_steps_are_found_by_name_after_a_deploy_and_repeated_names_are_numbered(flows):
+    install(flows.app, allow="workflow-changed:flow")
     order = ["a", "b", "a"]
     keys = []
 
@@ -303,15 +305,14 @@ def test_ending_a_waiting_task_revokes_its_unfinished_descendants(flows, how):
 
 @pytest.mark.promise("T13")
 @pytest.mark.parametrize("before_the_step", [True, False])
-@pytest.mark.filterwarnings("ignore:.*call-while-suspending")
 def test_a_task_that_is_revoked_while_it_runs_does_not_begin_to_wait(flows, before_the_step):
     def flow(self):
         if before_the_step:
             flows.app.outbox.revoke(self.request.id)
         try:
             self.step.sleep("long", "3d")
-        finally:
-            flows.app.outbox.revoke(self.request.id)
+        finally:  # The empty context stands for another process. The task's own call would be skipped here.
+            contextvars.Context().run(flows.app.outbox.revoke, self.request.id)
 
     result = flows.flow(flow).delay()
     flows.work()
@@ -384,7 +385,8 @@ def test_the_number_of_steps_is_limited(timed, kit, monkeypatch):
     assert len(timed.runs) == 50
 
 
-def test_a_name_cannot_change_its_kind(timed, kit):
+def test_a_name_cannot_change_its_kind_even_if_changes_are_allowed(timed, kit):
+    install(timed.app, allow="workflow-changed")
     methods = iter(["sleep", "wait_for"])
     timed._task("changed", lambda self: getattr(self.step, next(methods))("same", 5)).delay()
     kit.run_to_the_end()
@@ -451,8 +453,9 @@ def test_every_run_catches_the_same_exception(timed, kit, error, source):
 
 
 @pytest.mark.parametrize("how", ["finally", "retry"])
-@pytest.mark.filterwarnings("ignore:.*handled-step-retried")
-def test_a_failure_that_ends_the_run_is_repeated_even_if_a_step_followed_it(timed, kit, how):
+def test_with_allow_a_failure_that_ends_the_run_is_repeated_even_if_a_step_followed_it(timed, kit, how):
+    install(timed.app, allow="handled-step-retried:flow")
+
     def flow(self):
         try:
             return self.step.run("ship", timed.do, "ship")
@@ -466,7 +469,7 @@ def test_a_failure_that_ends_the_run_is_repeated_even_if_a_step_followed_it(time
             self.step.run("note" if how == "finally" else "other", timed.do, "last")
 
     timed.broken.add("ship")
-    result = timed.flow(flow, autoretry_for=(OSError,), max_retries=1).delay()
+    result = timed.flow(flow, autoretry_for=(OSError,), max_retries=1, retry_steps=False).delay()
     kit.run_to_the_end()
     assert (timed.result(result), timed.ran("value").count("last")) == ("ship", 1)
 
@@ -479,7 +482,7 @@ def test_a_failure_stays_stored_while_the_step_that_handles_it_is_retried(timed,
             return self.step.run("refund", timed.do, "refund")
 
     timed.broken |= {"ship", "refund"}
-    result = timed.flow(flow, autoretry_for=(OSError,)).delay()
+    result = timed.flow(flow, autoretry_for=(OSError,), retry_steps=False).delay()
     kit.drain_and_run_all()
     timed.broken.clear()
     kit.run_to_the_end()

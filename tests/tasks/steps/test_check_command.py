@@ -11,6 +11,7 @@ from celery import chord, group, signals
 from click.testing import CliRunner
 from pymongo import MongoClient
 
+from outbox_core import install
 from outbox_core.cli import outbox as commands
 from tests.tasks.deployment import published
 from tests.tasks.flows import Flows
@@ -22,7 +23,7 @@ pytestmark = pytest.mark.promise("T30")
 
 @pytest.fixture
 def service(app):
-    service = Service(Flows(app), strict=False)
+    service = Service(Flows(app))
     service.start(partial(reviewed, service))
     return service
 
@@ -72,6 +73,7 @@ def test_a_task_that_leaves_its_path_is_named_and_nothing_changes(service, cli, 
 @pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
 def test_what_a_replay_sends_is_discarded(service, cli):
     flows = service.flows
+    install(flows.app, allow="call-outside-step")
     outbox = service.outbox
     received = []
 
@@ -154,17 +156,25 @@ def test_a_failed_task_with_an_open_wait_is_checked(service, cli):
     assert places(cli) == ["step 'pay'"]
 
 
-def test_a_failed_check_and_a_removed_task_are_named(app, cli):
-    service = Service(Flows(app))
-    service.start(partial(reviewed, service))
-
+def test_a_new_call_before_the_wait_is_named_even_if_the_task_catches_errors(service, cli):
     def code(step):
         with suppress(Exception):
             service.flows.value.delay("mail")
         reviewed(service, step)
 
     service.release(code)
-    assert places(cli) == ["the check [call-outside-step:process]"]
+    assert places(cli) == ["a call of value outside a step"]
+
+
+def test_a_failed_check_and_a_removed_task_are_named(service, cli):
+    def code(step):
+        service.do(step, "ask")
+        step.add_undo("ask", service.flows.value.s())
+        with suppress(Exception):
+            step.wait_for("review")
+
+    service.release(code)
+    assert places(cli) == ["the check [undo-after-step:process]"]
     service.edit({"$set": {"bot_id": "former"}})
     assert places(cli) == ["a task that the app does not have"]
 

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from celery.exceptions import TimeLimitExceeded
 
-from outbox_core import InvalidInputError, OutboxWarning
+from outbox_core import InvalidInputError
 from tests.tasks.steps.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T29")
@@ -49,9 +49,9 @@ ROUTES = {
 
 @pytest.mark.long_variants
 @pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
-@pytest.mark.parametrize(("strict", "in_step"), [(True, True), ("0.7", False)])
-def test_a_retry_is_refused_until_it_names_each_step(timed, route, strict, in_step):
-    service = refunded(timed, strict=strict, in_step=in_step, handlers=("refund", "tell 'em"))
+@pytest.mark.parametrize("in_step", [True, False])
+def test_a_retry_is_refused_until_it_names_each_step(timed, route, in_step):
+    service = refunded(timed, in_step=in_step, handlers=("refund", "tell 'em"))
     retry = partial(route(service), **OPERATOR)
     for dry_run in (True, False):
         report = retry(despite=["refund"], dry_run=dry_run)
@@ -81,11 +81,10 @@ def test_despite_applies_only_to_a_retry(timed):
         refunded(timed).change("cancel", despite=["refund"])
 
 
-def test_without_strict_the_retry_proceeds_with_a_warning(timed):
-    service = refunded(timed, strict=False, in_step=False)
-    (warning,) = service.change("retry").warnings
-    assert "finished the step 'refund' after its error" in warning
-    assert service.state == "succeeded"
+def test_allow_exempts_a_whole_task(timed):
+    service = refunded(timed, in_step=False, allow="handled-step-retried:process")
+    report = service.change("retry")
+    assert (report.needs_despite, report.warnings, service.state) == ((), (), "succeeded")
 
 
 def test_allow_exempts_one_step(timed):
@@ -106,9 +105,24 @@ def test_a_restart_needs_only_the_steps_that_it_keeps(timed, options, needed):
     assert service.state == ("failed" if needed else "succeeded")
 
 
-def test_a_call_outside_a_step_must_be_named(timed):
-    service = Service(timed)
-    service.start(lambda step: (timed.value.delay("mail"), service.do(step, "ship")))
+def mailed(flows):
+    service = Service(flows)
+    flows.broken.add("ship")
+    service.start(lambda step: (flows.value.delay("mail"), service.do(step, "ship")))
+    flows.broken.clear()
+    assert (service.state, service.done) == ("failed", ["mail"])
+    return service
+
+
+def test_a_recorded_call_needs_no_name_and_is_not_repeated(timed):
+    service = mailed(timed)
+    assert service.change("retry").needs_despite == ()
+    assert (service.state, service.done) == ("succeeded", ["mail", "ship"])
+
+
+def test_a_call_outside_a_step_must_be_named_if_an_earlier_release_has_failed_for_it(timed):
+    service = mailed(timed)
+    edit(service, {"$set": {"done_after.steps": ["call-outside-step"]}, "$unset": {"sent": ""}})
     counted = service.outbox.find_tasks(name="process").change("retry", **OPERATOR, dry_run=True)
     assert counted.needs_despite == service.change("retry").needs_despite == ("call-outside-step",)
     service.release(lambda step: service.do(step, "ship"))
@@ -182,22 +196,17 @@ def test_a_caller_needs_the_steps_of_its_called_task(timed, retried, in_step):
     assert (service.outbox.task("caller").task.state, service.done) == ("succeeded", ["charge", "refund", "ship"])
 
 
-@pytest.mark.parametrize("strict", ["0.7", True])
-def test_an_automatic_retry_of_a_caller_checks_its_called_task(timed, kit, strict):
-    service = Service(timed, strict=strict)
+def test_an_automatic_retry_of_a_caller_checks_its_called_task(timed, kit):
+    service = Service(timed)
     call_order(service, autoretry_for=(OSError,), default_retry_delay=60)
     timed.work()
     timed.broken.clear()
-    if strict is True:
-        with pytest.warns(OutboxWarning, match="called task process is retried"):
-            kit.run_to_the_end()
-    else:
-        kit.run_to_the_end()
-        assert service.done == ["charge", "refund"]
-        retry = partial(service.outbox.find_tasks("caller").change, "retry", **OPERATOR)
-        assert retry().needs_despite == ("refund",)
-        retry(despite=["refund"])
-        timed.work()
+    kit.run_to_the_end()
+    assert service.done == ["charge", "refund"]
+    retry = partial(service.outbox.find_tasks("caller").change, "retry", **OPERATOR)
+    assert retry().needs_despite == ("refund",)
+    retry(despite=["refund"])
+    timed.work()
     assert (service.outbox.task("caller").task.state, service.done) == ("succeeded", ["charge", "refund", "ship"])
 
 

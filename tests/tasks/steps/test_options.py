@@ -214,7 +214,7 @@ def test_a_caller_does_not_repeat_it(bank, shape, retry_steps):
 
 @pytest.mark.parametrize(
     ("options", "waits"),
-    [({}, 1), ({"autoretry_for": (StepTimeoutError,)}, 4), ({"retry_steps": False}, 4)],
+    [({}, 1), ({"autoretry_for": (StepTimeoutError,)}, 4), ({"retry_steps": False}, 1)],
     ids=["broad", "named", "without retry_steps"],
 )
 @pytest.mark.parametrize("is_called", [False, True])

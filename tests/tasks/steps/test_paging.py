@@ -122,6 +122,8 @@ def test_one_changed_item_in_a_page_is_noticed(service, shape):
     assert "2" not in service.row.steps
     items[2] = 99
     service.signal("go")
+    assert service.state == "scheduled"
+    service.resume()
     assert (service.state, "step-arguments-changed" in service.error) == ("failed", True)
 
 

@@ -76,7 +76,8 @@ def test_workflow_changed_fires_and_a_rollback_continues_the_task(service, chang
     service.task.apply_async(task_id="one", link_error=service.flows.errback.s())
     service.flows.work()
     service.release(partial(changed, service))
-    with pytest.warns(OutboxWarning, match="before its wait 'review'.*workflow-changed:process"):
+    check = "step-not-reached" if changed is returns else "workflow-changed"
+    with pytest.warns(OutboxWarning, match=f"before its wait 'review'.*{check}:process"):
         service.signal("review", value=False)
     assert (service.state, service.held_at, service.flows.runs) == ("suspended", place, [("value", "ask")])
     service.release(partial(reviewed, service))
@@ -114,17 +115,16 @@ def test_a_held_task_is_tried_at_growing_intervals_and_keeps_its_history(timed, 
 
 
 @pytest.mark.parametrize(("changed", "state"), [(pays, "succeeded"), (waits_elsewhere, "suspended")])
-def test_without_strict_the_skipped_wait_is_reported(flows, changed, state):
-    service = Service(flows, strict=False)
+def test_with_allow_a_run_goes_past_its_wait_and_the_wait_is_noted(flows, changed, state):
+    service = Service(flows, allow="workflow-changed:process")
     service.start(partial(reviewed, service))
     service.release(lambda step: (service.do(step, "ask"), changed(service, step)))
-    with pytest.warns(OutboxWarning, match="workflow-changed"):
-        service.signal("review")
+    service.signal("review")
     assert (service.state, service.row.skipped_wait) == (state, "review")
 
 
-def test_without_strict_a_step_before_the_wait_is_legal(flows):
-    service = Service(flows, strict=False)
+def test_with_allow_a_new_step_may_precede_the_wait(flows):
+    service = Service(flows, allow="workflow-changed:process")
     service.start(partial(reviewed, service))
     service.release(lambda step: (service.do(step, "scan"), reviewed(service, step)))
     service.signal("review", value=True)
@@ -186,7 +186,7 @@ def test_the_wait_stays_open_through_a_run_that_does_not_reach_it(timed, kit, ho
 
 
 def test_an_error_before_the_wait_keeps_the_failure_that_has_led_to_it(timed, kit):
-    service = Service(timed, autoretry_for=(OSError,))
+    service = Service(timed, autoretry_for=(OSError,), retry_steps=False)
     timed.broken.add("ship")
 
     def escalating(step):
@@ -357,7 +357,7 @@ def fail_beside_a_wait(timed, first_pause, later_pause):
 
     The pauses delay the error on its way to `gather`, in the first run and in later runs.
     """
-    service = Service(timed, is_async=True, autoretry_for=(OSError,))
+    service = Service(timed, is_async=True, autoretry_for=(OSError,), retry_steps=False)
     timed.broken.add("ship")
 
     async def code(step):
@@ -420,7 +420,7 @@ def test_a_step_that_was_cancelled_may_run_again_before_the_wait(timed):
 @ignoring_warnings
 def test_the_kit_names_a_held_task(timed, kit):
     service = Service(timed)
-    service.start(lambda step: step.sleep("later", 1))
+    service.start(lambda step: step.wait_for("later", 1))
     service.release(partial(pays, service))
     with pytest.raises(AssertionError, match="process is held: it reached step 'pay' before its wait 'later'"):
         kit.run_to_the_end()
@@ -438,9 +438,9 @@ def billing(service, step, *, has_patch):
         service.do(step, "bill")
 
 
-@pytest.mark.parametrize("strict", [True, False])
-def test_code_without_a_patch_leaves_a_call_to_the_live_worker_that_has_it(flows, strict):
-    service = Service(flows, strict=strict)
+@pytest.mark.parametrize("allow", [(), "workflow-changed"])
+def test_code_without_a_patch_leaves_a_call_to_the_live_worker_that_has_it(flows, allow):
+    service = Service(flows, allow=allow)
     service.start(partial(billing, service, has_patch=True))
     service.edit({"$set": {"open_wait.worker": "new"}})
     idle = {"tasks": [], "pool": "solo", "concurrency": 1, "running": 0}

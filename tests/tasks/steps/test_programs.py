@@ -23,16 +23,20 @@ FAILED_BEFORE = [663, 2367]  # In both, a hold during a run applies to the next 
 
 
 @contextmanager
-def judging(caplog, *, allow=(), retry_steps=False, step_options=False, generate=generate):
-    """Yield a function that runs programs in memory, and returns the broken rules by seed."""
+def judging(caplog, *, retry_steps=True, step_options=False, generate=generate):
+    """Yield a function that runs programs in memory, and returns the broken rules by seed.
+
+    Without `retry_steps`, the programs' handlers see errors that a retry cures, so the app allows such retries.
+    """
+    allow = () if retry_steps else ["handled-step-retried"]
     app = Celery("programs", broker="memory://", task_cls=DurableTask, set_as_current=False)
     current = {}
-    interpreter.register(app, lambda _name: current["ledger"], retry_steps=retry_steps)
+    interpreter.register(app, lambda _name: current["ledger"], **({} if retry_steps else {"retry_steps": False}))
     caplog.set_level(logging.CRITICAL, logger="celery")
     caplog.set_level(logging.WARNING, logger="outbox")
 
     def run(seed):
-        program = with_retry_steps(generate(seed)) if retry_steps else generate(seed)
+        program = with_retry_steps(generate(seed)) if retry_steps else generate(seed) | {"allows_retries": True}
         if step_options:
             program = with_step_options(program)
         caplog.clear()
@@ -52,7 +56,7 @@ def judging(caplog, *, allow=(), retry_steps=False, step_options=False, generate
 
 @pytest.fixture
 def judged(caplog):
-    with judging(caplog, allow=["handled-step-retried"]) as judge:
+    with judging(caplog, retry_steps=False) as judge:
         yield judge
 
 
@@ -65,8 +69,8 @@ def test_a_sample_of_programs_keeps_the_rules(judged, part):
 @pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
 @pytest.mark.parametrize("part", seeds(quick=1, long=23, soak=960))
 def test_a_sample_of_programs_with_retry_steps_keeps_the_rules(caplog, part):
-    """Without `strict`, an operator may retry a task that has handled its error, but no automatic retry may."""
-    with judging(caplog, retry_steps=True) as judge:
+    """An operator may retry a task that has handled its error by naming the steps, but no automatic retry may."""
+    with judging(caplog) as judge:
         assert judge(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
 
 
@@ -75,8 +79,7 @@ def test_a_sample_of_programs_with_retry_steps_keeps_the_rules(caplog, part):
 @pytest.mark.parametrize("part", seeds(quick=1, long=23, soak=960))
 def test_a_sample_of_programs_with_step_options_keeps_the_rules(caplog, part):
     """Every other part has `retry_steps`."""
-    allow = () if part % 2 else ["handled-step-retried"]
-    with judging(caplog, allow=allow, retry_steps=bool(part % 2), step_options=True) as judge:
+    with judging(caplog, retry_steps=bool(part % 2), step_options=True) as judge:
         assert judge(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
 
 

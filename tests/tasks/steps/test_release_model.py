@@ -1,4 +1,4 @@
-"""Generated workflows keep their paths through rolling deploys and rollbacks, with `strict`."""
+"""Generated workflows keep their paths through rolling deploys and rollbacks."""
 
 import logging
 from collections import Counter
@@ -22,8 +22,8 @@ PART_SIZE = 6
 
 
 class Model:
-    def __init__(self, app, monkeypatch, *, is_0_7):
-        self.is_0_7 = is_0_7
+    def __init__(self, app, monkeypatch, *, allows_return):
+        self.allows_return = allows_return
         self.app = app
         self.monkeypatch = monkeypatch
         self.driver = None
@@ -32,7 +32,8 @@ class Model:
 
     def violations(self, chosen):
         """Return the broken rules by seed."""
-        return {seed: found for seed in chosen if (found := self._run(generate(seed, is_0_7=self.is_0_7)))}
+        plans = (generate(seed, allows_return=self.allows_return) for seed in chosen)
+        return {plan.seed: found for plan in plans if (found := self._run(plan))}
 
     def _run(self, plan):
         with OutboxTest(app=self.app, bots={}) as kit, self.monkeypatch.context() as patch, pages_for(plan.seed):
@@ -47,16 +48,16 @@ class Model:
 
 
 @pytest.fixture
-def model(caplog, monkeypatch, strict):
+def model(caplog, monkeypatch, allow):
     app = Celery("releases", broker="memory://", task_cls=DurableTask, set_as_current=False)
     caplog.set_level(logging.CRITICAL, logger="celery")
     caplog.set_level(logging.CRITICAL, logger="outbox")
-    with closing(install(app, Settings(mongo_url="mongodb://127.0.0.1:1", hints=False), strict=strict)):
-        yield Model(app, monkeypatch, is_0_7=strict == "0.7")
+    with closing(install(app, Settings(mongo_url="mongodb://127.0.0.1:1", hints=False), allow=allow)):
+        yield Model(app, monkeypatch, allows_return=bool(allow))
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("strict", [True, "0.7"])
+@pytest.mark.parametrize("allow", [(), ("step-not-reached",)], ids=["default", "allowing returns"])
 @pytest.mark.parametrize("part", seeds(quick=1, long=16, soak=500))
 def test_a_sample_of_deploys_keeps_every_call_on_its_path(model, part):
     assert model.violations(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}

@@ -66,9 +66,9 @@ def test_the_last_error_reaches_the_handler_whose_steps_get_new_retries(flows, g
 @pytest.mark.parametrize(
     ("options", "shipments"),
     [
-        ({"strict": True}, 1),
+        ({}, 3),
         ({"retry_steps": False}, 1),
-        ({"strict": False, "retry_steps": True}, 3),
+        ({"retry_steps": True}, 3),
         ({"dont_autoretry_for": (ConnectionError,)}, 1),
         ({"retry_kwargs": {"max_retries": 4}}, 5),
         ({"max_retries": 0}, 1),
@@ -140,9 +140,9 @@ def test_allowing_one_step_does_not_allow_the_next_one(timed, gateway):
         except ConnectionError:
             step.run("notify", gateway, "notify")
             step.run("refund", gateway, "refund")
-            raise
+            raise service.task.retry() from None
 
-    service = serving(timed, strict=True, allow="handled-step-retried:process/notify")
+    service = serving(timed, retry_steps=False, allow="handled-step-retried:process/notify")
     service.start(code)
     assert (service.state, gateway.tries["ship"]) == ("failed", 1)
     assert "although step 'refund'" in service.error
@@ -340,7 +340,7 @@ def test_the_task_does_not_go_on_by_itself_after_a_step_has_handled_another_erro
     service.start(code)
     kit.run_for("10m")
     assert (service.state, gateway.tries["ship"]) == ("failed", 0)
-    assert "handled-step-retried" in service.error
+    assert ("ConnectionError: address" if how == "autoretry" else "handled-step-retried") in service.error
     assert service.change("retry").failed
     service.change("retry", despite=["refund"])
     assert (service.state, gateway.tries["ship"]) == ("succeeded", 1)

@@ -1,6 +1,7 @@
 """Signals, and the waits that take them."""
 
 import asyncio
+import contextvars
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -102,7 +103,8 @@ def test_a_timeout_that_fails_the_task_starts_again_after_a_replay(timed, kit):
 def test_a_signal_wins_against_a_timeout_that_the_run_has_not_raised_yet(timed, kit):
     def flow(self):
         if kit.now > started and not timed.runs:
-            timed.app.outbox.signal(self.request.id, "item", timed.do("just in time"), signal_id="once")
+            from_outside = contextvars.Context().run
+            from_outside(timed.app.outbox.signal, self.request.id, "item", timed.do("just in time"), signal_id="once")
         return self.step.wait_for("item", 60)
 
     started = kit.now

@@ -197,9 +197,3 @@ def test_a_task_that_has_seen_its_revocation_counts_as_revoked(trips, revoked, i
     trips.settle()
     assert (trips.state, result.state, len(revoked)) == ("cancelled", "REVOKED", 1)
     assert trips.undone == [("bill", "500 tokens" if in_step else None)]
-
-
-def test_an_earlier_level_of_strict_is_not_told_of_a_revocation(timed):
-    trips = Trips(timed, strict=True)
-    trips.start(lambda _: [bool(trips.outbox.revoke("one")), trips.task.is_cancelled])
-    assert timed.app.AsyncResult("one").get(1) == [True, False]

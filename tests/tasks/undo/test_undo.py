@@ -6,7 +6,7 @@ import pytest
 from celery import group
 from celery.exceptions import Ignore, TaskRevokedError
 
-from outbox_core import InvalidInputError, OutboxWarning
+from outbox_core import InvalidInputError
 from outbox_core.errors import WriteConflictError
 from outbox_core.stores.mongo.effects.changes import Changes
 from tests.tasks.steps.releases import OPERATOR, Service
@@ -476,8 +476,8 @@ def test_undo_after_step_passes_in_a_loop_that_adds_one_only_later(timed):
     assert trips.state == "succeeded"
 
 
-def test_undo_after_step_fires_at_the_end_and_without_strict_only_warns(timed):
-    trips = Trips(timed, strict=False)
-    with pytest.warns(OutboxWarning, match="undo-after-step"):
-        trips.start(lambda step: (step.run("pay", int), step.add_undo("pay", trips.undo.s("pay"))))
-    assert trips.state == "succeeded"
+@pytest.mark.parametrize(("allow", "state"), [((), "failed"), ("undo-after-step:process", "succeeded")])
+def test_undo_after_step_fires_at_the_end_unless_it_is_allowed(timed, allow, state):
+    trips = Trips(timed, allow=allow)
+    trips.start(lambda step: (step.run("pay", int), step.add_undo("pay", trips.undo.s("pay"))))
+    assert (trips.state, "undo-after-step" in trips.error) == (state, not allow)
