@@ -169,6 +169,20 @@ def test_unique_call_not_merged_passes_for_a_retry_a_subscriber_and_calls_that_c
     assert len(shop.runs) == 4
 
 
+def test_a_unique_workflow_may_restart_itself_and_later_calls_still_merge_into_it(shop):
+    def mailer(self):
+        shop.runs.append(self.step.wait_for("mail"))
+        return self.replace(self.s())
+
+    task = shop.task(function=mailer, bind=True, unique_key=lambda: "mailer", unique_until="finished")
+    ids = set()
+    for mail in "abc":
+        ids.add(task_id := task.delay().id)
+        shop.outbox.signal(task_id, "mail", mail)
+        shop.kit.run_for("1m")
+    assert (shop.runs, len(ids)) == (["a", "b", "c"], 1)
+
+
 @with_and_without_strict
 def test_result_omits_children_fires(shop, monkeypatch):
     monkeypatch.setattr(results, "_MAX_CHILDREN_BYTES", 10)

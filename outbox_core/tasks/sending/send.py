@@ -124,7 +124,7 @@ def send_task(  # noqa: PLR0911 - one for each way to send
     if options.get("session") is None and not current_attempt.get() and is_in_memory(app):
         return publish(name, args, kwargs, *rest, **options)
     canvas = canvas_of(app)
-    if canvas is None and is_made_by_task() and not _is_own_retry(options):
+    if canvas is None and is_made_by_task() and not _is_own_call(options):
         send = partial(send_task, app, publish, name, args, kwargs, *rest, **options)
         return send_once(_outgoing(app, name, (args or (), kwargs or {}), options, send))
     task = _durable_task(app, name, options) or _builtin(app, name, kwargs, options, canvas)
@@ -182,7 +182,8 @@ def _publish(app: Any, message: Message, positional: Sequence[Any] = ()) -> Any:
     return result
 
 
-def _is_own_retry(options: dict[str, Any]) -> bool:
+def _is_own_call(options: dict[str, Any]) -> bool:
+    """Return whether a call is the running task's retry or replacement, which has its id."""
     attempt = current_attempt.get()
     return attempt is not None and options.get("task_id") == attempt.run.effect.task_id
 
@@ -283,7 +284,8 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
         options["reply_to"] = options.get("reply_to") or app.thread_oid
     publication = Publication(task)
     chosen_id = options.get("task_id") not in (None, getattr(canvas_of(app), "own_id", None))
-    check_merging(task, options, has_arguments=bool(args or kwargs), chosen_id=chosen_id)
+    if not (attempt and attempt.task is task and _is_own_call(options)):  # It keeps the running call's unique key.
+        check_merging(task, options, has_arguments=bool(args or kwargs), chosen_id=chosen_id)
     call = build_call(task, tenant, args, kwargs, options, chosen_id=chosen_id, publication=publication)
     result = (options.get("result_cls") or task.AsyncResult)(call.task_id)
     if call.unique:
