@@ -276,12 +276,12 @@ def hold_with_alarm(service):
 def test_the_summary_names_a_held_task_while_it_has_suspended_calls(service, cli):
     hold_with_alarm(service)
     notice, command, _ = printed(cli, "tasks").rsplit("`", 2)
-    assert "calls of process stayed suspended" in notice
+    assert "process resumed with changed steps and did not return to its wait" in notice
     assert "its run reached step 'pay'" in printed(cli, *command.split()[1:])
-    assert "stayed suspended" in cli("tasks", "--queue", "celery")
-    assert "stayed suspended" not in cli("tasks", "--name", "value")
+    assert "calls stay suspended" in cli("tasks", "--queue", "celery")
+    assert "calls stay suspended" not in cli("tasks", "--name", "value")
     service.change("run", accept_changes=True)
-    assert "stayed suspended" not in cli("tasks")
+    assert "calls stay suspended" not in cli("tasks")
 
 
 def test_the_alarm_leads_to_a_held_task_whose_id_another_tenant_has(service, cli):
