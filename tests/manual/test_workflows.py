@@ -186,11 +186,13 @@ def test_the_patch_in_the_upgrade_notes_lets_a_suspended_call_finish_and_a_new_o
     charged, shipped = [], []
     names = {"is_charged": charged.__contains__, "charge": charged.append, "ship": shipped.append}
     steps = """
+if should_return:
+    return
 self.step.run("charge", charge, order_id)
 self.step.sleep("pack", "1d")
 self.step.run("ship", ship, order_id)
 """
-    release = function_from(f"if is_charged(order_id):\n    return\n{steps}", **names)
+    release = function_from(f"should_return = is_charged(order_id){steps}", **names)
 
     @app.task(name="guide.fulfil", bind=True, shared=False)
     def fulfil(self, order_id):
