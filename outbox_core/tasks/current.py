@@ -90,6 +90,9 @@ class CurrentAttempt(Protocol):
     @property
     def hidden(self) -> Sequence[str]: ...
 
+    @hidden.setter
+    def hidden(self, values: Sequence[str]) -> None: ...
+
     @property
     def is_ending(self) -> bool: ...
 
