@@ -237,7 +237,7 @@ def one(form: str, number: int) -> dict[str, Any]:
 def on_a_terminal(file: Path, *words: str) -> tuple[int, bytes, bytes]:
     """Ingest a file as people do, stderr being a terminal; return the exit code, what that showed, and stdout."""
     ours, theirs = pty.openpty()
-    program = [sys.executable, "-c", "from outbox_core.cli import main; main()", "ingest", str(file)]
+    program = [sys.executable, "-c", "from outbox_core.cli import main; main()", "ingest", "--verified", str(file)]
     done = subprocess.Popen(
         [*program, "--tenant", "acme", *words],
         stdout=subprocess.PIPE,
