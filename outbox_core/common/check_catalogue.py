@@ -204,12 +204,12 @@ class Check(Enum):
     WORKFLOW_CHANGED = (
         "workflow-changed",
         Response.HELD,
-        "Going on could skip an answer or repeat finished steps. A suspended call is tried again every minute.",
+        "Going on could skip an answer or repeat finished steps.",
         (
             "If a query, a flag or the time decides the task's path, read it in a step, or use `self.step.now()`. "
             "If a release has changed the task, keep the old path with `self.step.patched`, roll the release back, or "
             "let a suspended call go on with `outbox tasks run --accept-changes`. "
-            "Call `replace` only after the last finished step."
+            "Such a call is tried again at least once a minute. Call `replace` only after the last finished step."
         ),
     )
     CALL_OUTSIDE_STEP = (

@@ -13,7 +13,6 @@ from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from celery.canvas import group
-from celery.result import result_from_tuple
 
 from outbox_core.common.ids import as_id
 from outbox_core.common.redaction import REDACTED, redact_arguments
@@ -48,6 +47,7 @@ from outbox_core.tasks.sending.tags import given_tags, keeping_own_tags
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
+from outbox_core.tasks.steps.sent import restored_result
 from outbox_core.tasks.task import is_durable, remote_task
 from outbox_core.tasks.waits import NotTakenError
 
@@ -210,7 +210,7 @@ def _outgoing(app: Any, signature: Any, args: Any, options: dict[str, Any], send
         return tasks, args, [options.get(name) for name in ("tenant", "args", "kwargs")]
 
     def restore(recorded: Any) -> Any:
-        return result_from_tuple(recorded, app) if recorded else signature.clone().freeze()
+        return restored_result(app, recorded) if recorded else signature.clone().freeze()
 
     return Outgoing(f"a {signature.subtask_type}", identity, send, restore, options.get("session"))
 

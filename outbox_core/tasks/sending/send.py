@@ -9,7 +9,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.backends.base import DisabledBackend
-from celery.result import result_from_tuple
 from celery.utils.nodenames import anon_nodename
 
 from outbox_core.common.check_catalogue import Check
@@ -58,6 +57,7 @@ from outbox_core.tasks.sending.tags import given_tags, inherited_tags, with_sent
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
+from outbox_core.tasks.steps.sent import restored_result
 from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, is_in_memory, outbox_of, remote_task
 from outbox_core.tasks.waits import NotTakenError
 
@@ -196,10 +196,7 @@ def _outgoing(
     tenant_id = as_id(options.get("tenant") or current_tenant.get())
 
     def restore(recorded: Any) -> Any:
-        result = result_from_tuple(recorded, app) if recorded else app.AsyncResult(task_id or new_task_id(app))
-        if task_id:
-            bind_to_tenant(result, tenant_id)
-        return result
+        return restored_result(app, recorded) if recorded else app.AsyncResult(task_id or new_task_id(app))
 
     identity = (tenant_id, task_id or arguments)
     return Outgoing(f"a call of {name}", lambda: identity, send, restore, options.get("session"))

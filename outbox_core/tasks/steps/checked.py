@@ -190,7 +190,7 @@ class CheckedStepLog(RetryingStepLog):
 
     def _report_departure(self, check: Check, place: str, wait: str) -> None:
         """Every held call is also counted as a changed workflow, which is how operators' tools find its task."""
-        self._report(check, f"is held, because it reached {place} before its wait {wait!r}")
+        self._report(check, f"is held: it reached {place} before its wait {wait!r}")
         if check is not Check.WORKFLOW_CHANGED:
             self._checks.on_failure(Finding(Check.WORKFLOW_CHANGED, self.task.name, place, self.run.effect.task_id))
 
@@ -320,7 +320,7 @@ class CheckedStepLog(RetryingStepLog):
 
     def _note_passed(self, step: StoredStep) -> None:
         super()._note_passed(step)
-        self.outside.note_passed(step)
+        self.outside.sent.note_passed(step.label)
 
     def record_caught(self) -> None:
         """Also record the calls outside steps that a step has followed."""

@@ -81,7 +81,7 @@ class OutsideCalls:
         if running := current_step.get():
             return self._send_in_step(call, running[1]) if running[1].key in self._moved else call.send()
         digest = digest_of(call)
-        if recorded := self.sent.take(call.what, digest, anywhere=not log.path.has_arrived):
+        if self._has_records and (recorded := self.sent.take(call.what, digest, elsewhere_after=self._passed_position)):
             return call.restore(json.loads(recorded))
         if log.refusal is not None:
             raise log.refusal
@@ -97,6 +97,14 @@ class OutsideCalls:
         if (is_repeated or not is_in_new_handler) and not self.sent.has_raised(call.what, digest):
             log.check_new_call(call.what, is_repeated=is_repeated)
         return self.sent.make(call, digest)
+
+    @property
+    def _passed_position(self) -> float:
+        """The position up to which the run has left the places of earlier runs' calls behind."""
+        path = self._log.path
+        if path.expected is not None or path.step_ahead() is not None:
+            return -1
+        return math.inf if path.has_arrived or self._log.has_progressed else path.last_reached
 
     def is_pausing(self) -> bool:
         """Return whether the run is ending early, and a later one will come to the same code.
@@ -123,28 +131,21 @@ class OutsideCalls:
         """Note a new step, and return whether it may run before the open wait, in place of a recorded call.
 
         A function that does more than make a call could be work that belongs after the wait. It may run only if the
-        task was refused for the call, and if the wait is a sleep that is over, so that no answer can be skipped.
+        task was refused for a call, and if the wait is a sleep that is over, so that no answer can be skipped.
         """
         if not self.sent.expects_call():
             return False
         self._moved.add(key)
-        return key in self._sending_steps or (is_sleep_over and self.sent.expects_call(was_refused=True))
+        return key in self._sending_steps or (is_sleep_over and self.sent.was_refused)
 
     def _send_in_step(self, call: Outgoing[Any], step: StoredStep) -> Any:
-        if step.kind is StepKind.RUN and not call.is_in_transaction():
-            recorded = self.sent.take(call.what, digest_of(call), anywhere=False) or self.sent.take_refused(call.what)
-            if recorded:
-                return call.restore(json.loads(recorded))
-        self._moved.discard(step.key)
+        may_skip = step.kind is StepKind.RUN and not call.is_in_transaction()
+        if may_skip and (recorded := self.sent.take_for_step(call.what, digest_of(call), step.label)):
+            return call.restore(json.loads(recorded))
         wait = self._log.path.expected
         if step.key in self._sending_steps and wait and not wait.beside_branches:
             self._log.leave_path(place_of_step(*step.key))
         return call.send()
-
-    def note_passed(self, step: StoredStep) -> None:
-        """Note that a step has ended. After one that has taken over a call, the next may take over the next call."""
-        if step.key not in self._moved or not self.sent.expects_call():
-            self.sent.note_passed(step.label)
 
     # Storing
 

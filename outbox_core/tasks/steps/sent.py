@@ -22,9 +22,10 @@ from hashlib import sha256
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celery.result import ResultBase
+from celery.result import ResultBase, result_from_tuple
 from kombu.utils.encoding import safe_repr
 
+from outbox_core.tasks.results import bind_to_tenants, bound_tenants
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.steps.arguments import short_hash
 
@@ -43,7 +44,9 @@ _ANY_ARGUMENTS = "any"
 _IN_TRANSACTION = "transaction"
 """In place of the hash, for a call that may have been rolled back. No call matches it."""
 _REFUSED = "refused"
-"""In place of the hash, to say that a run was refused for calling with other arguments at this place."""
+"""In place of the hash, to say that a run was refused for calling with other arguments."""
+_MOVED = "moved"
+"""In place of the hash, to say that a step has taken over a call. The result has that call's hash and the step."""
 _RAISED = "raised"
 """In place of the result, for a call that has raised. A later run may try it again."""
 
@@ -91,7 +94,16 @@ def digest_of(call: Outgoing[Any]) -> str:
 
 
 def _as_json(result: Any) -> str:
-    return json.dumps(result.as_tuple() if isinstance(result, ResultBase) else result, default=astuple)
+    plain = [result.as_tuple(), bound_tenants(result)] if isinstance(result, ResultBase) else result
+    return json.dumps(plain, default=astuple, separators=(",", ":"))
+
+
+def restored_result(app: Any, recorded: Any) -> Any:
+    """Return the `AsyncResult` or `GroupResult` that a record stands for."""
+    ids, tenants = recorded
+    result = result_from_tuple(ids, app)
+    bind_to_tenants(result, tenants)
+    return result
 
 
 class SentCalls:
@@ -105,7 +117,10 @@ class SentCalls:
         self._positions: dict[_Place, int] = {}
         """The position of the step that has followed each place."""
         self._raised: set[tuple[_Place, str]] = set()
-        self._refused: set[_Place] = set()
+        self._moved: dict[str, set[tuple[_Place, str]]] = defaultdict(set)
+        """For the label of each step that has taken over calls, the places and hashes of their records."""
+        self.was_refused = False
+        """Whether a run was refused because a call had other arguments than its record."""
         self._section: _Section | None = None
         self._followed: list[tuple[int, _Section]] = []
         """The sections to store, each with the position of the step that has followed it."""
@@ -120,7 +135,10 @@ class SentCalls:
                 after, in_handler, what, digest, result = line.split(" ", 4)
                 place = _Place(after, in_handler == "1", what)
                 if digest == _REFUSED:
-                    self._refused.add(place)
+                    self.was_refused = True
+                elif digest == _MOVED:
+                    own_digest, label = json.loads(result)
+                    self._moved[label].add((place, own_digest))
                 elif result == _RAISED:
                     self._raised.add((place, digest))
                 else:
@@ -133,24 +151,32 @@ class SentCalls:
         after = short_hash(label if token is self._token else "", _HASH_CHARS)
         return _Place(after, sys.exception() is not None, short_hash(what, _HASH_CHARS))
 
-    def take(self, what: str, digest: str, *, anywhere: bool) -> str | None:
+    def take(self, what: str, digest: str, *, elsewhere_after: float) -> str | None:
         """Return the JSON of a recorded call's result, or None if this call has no record.
 
-        With `anywhere`, the record may be of another place, because a release can add or remove the preceding step.
+        A release can add or remove the preceding step, so the record may be of another place, if the position of the
+        step that followed it is above `elsewhere_after`.
         """
         place = self._place(what)
         with self._lock:
-            if (result := self._take(place, digest) or self._take(place, _ANY_ARGUMENTS)) or not anywhere:
+            if result := self._take(place, digest) or self._take(place, _ANY_ARGUMENTS):
                 return result
             others = (one for one, results in self._unmatched.items() if digest in results)
-            return self._take(next(others, place), digest)
+            return self._take(next((one for one in others if self._positions[one] > elsewhere_after), place), digest)
 
-    def take_refused(self, what: str) -> str | None:
-        """Like `take`, for a call with other arguments that was refused, and has since been moved into a step."""
+    def take_for_step(self, what: str, digest: str, label: str) -> str | None:
+        """Like `take`, for a call that a release has moved into a step. After a refusal, its arguments may differ."""
         place = self._place(what)
         with self._lock:
-            digests = (one for one in self._unmatched.get(place, ()) if one != _IN_TRANSACTION)
-            return self._take(place, next(digests, "")) if place in self._refused else None
+            recorded = [one for one in self._unmatched.get(place, ()) if one != _IN_TRANSACTION]
+            if digest not in recorded and recorded and (self.was_refused or _ANY_ARGUMENTS in recorded):
+                digest = recorded[0]
+            if result := self._take(place, digest):
+                self._moved[label].clear()
+                section = _Section()
+                section.add(place, _MOVED, json.dumps([digest, label]))
+                self._followed.append((self._positions[place], section))
+        return result
 
     def _take(self, place: _Place, digest: str) -> str | None:
         results = self._unmatched.get(place, {})
@@ -171,11 +197,11 @@ class SentCalls:
         """Return whether an earlier run has made such a call here that this run has not matched."""
         return self._place(what) in self._unmatched
 
-    def expects_call(self, *, was_refused: bool = False) -> bool:
-        """Return whether an earlier run has made an unmatched call here, and optionally whether one was refused."""
+    def expects_call(self) -> bool:
+        """Return whether an earlier run has made any call here that this run has not matched."""
         after = self._place("").after
         with self._lock:
-            return any(one.after == after and (one in self._refused or not was_refused) for one in self._unmatched)
+            return any(one.after == after for one in self._unmatched)
 
     def has_calls_after(self, position: int) -> bool:
         """Return whether an unmatched call has followed the step at a position, other than in an exception handler."""
@@ -218,7 +244,7 @@ class SentCalls:
         """Note that a call was not made, because an earlier run has made it with other arguments."""
         place = self._place(what)
         with self._lock:
-            if place not in self._refused:
+            if not self.was_refused:
                 self._open_section().add(place, _REFUSED)
 
     def _open_section(self) -> _Section:
@@ -243,8 +269,13 @@ class SentCalls:
                 self._section = None
 
     def note_passed(self, label: str) -> None:
-        """Note that the current branch has passed a step."""
-        _last_step.set((self._token, label))
+        """Note that the current branch has passed a step. One that has taken over a call leaves the place as it is."""
+        if label not in self._moved:
+            _last_step.set((self._token, label))
+            return
+        with self._lock:
+            for place, digest in self._moved[label]:
+                self._take(place, digest)
 
     def take_texts(self) -> Iterator[tuple[int, str]]:
         """Yield the records to store, as `load` reads them. A call that a batch still holds is left for later."""

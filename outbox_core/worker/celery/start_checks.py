@@ -29,7 +29,7 @@ _logger = logging.getLogger("tasks.worker")
 
 
 def check_worker(installation: Installation, worker: Any) -> None:
-    """Check the tasks, schedule, pool and backends. Raises ConfigurationError, and with `strict` StrictModeError."""
+    """Check the tasks, schedule, pool and backends. Raises ConfigurationError or StrictModeError."""
     check_ordinary_tasks(installation.app)
     _check_entries(installation)
     _check_pool(installation, worker)

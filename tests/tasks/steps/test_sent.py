@@ -160,6 +160,23 @@ def test_a_call_is_still_skipped_after_a_release_has_removed_the_step_before_it(
     assert (service.state, service.done) == ("succeeded", ["scan", "mail"])
 
 
+@pytest.mark.parametrize("later_steps", [[], ["second"]])
+def test_an_equal_call_after_the_finished_steps_does_not_use_an_unmatched_record(service, kit, later_steps):
+    def code(step):
+        if not service.task.request.retries:
+            service.flows.value.delay("mail")
+        step.run("first", int)
+        if not service.task.request.retries:
+            service.task.retry()
+        for name in later_steps:
+            step.run(name, int)
+        service.flows.value.delay("mail")
+
+    service.start(code)
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["mail", "mail"])
+
+
 def test_each_parallel_branch_makes_its_call_once(timed, kit):
     service = Service(timed, is_async=True, **RETRIES)
     timed.broken.add("charge b")
@@ -297,6 +314,30 @@ def test_a_refused_workflow_continues_once_its_calls_are_in_steps(service, kit, 
     service.change("retry")
     kit.run_for(100)
     assert (service.state, service.done) == ("succeeded", ["mail 0", "mail 1", "ship"])
+
+
+@pytest.mark.parametrize("releases", [[2], [1, 2]], ids=["together", "in turn"])
+@pytest.mark.parametrize("between", [[], ["scan"]])
+@pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
+def test_several_refused_calls_can_be_moved_into_steps(service, kit, releases, between):
+    numbers = count()
+
+    def code(moved, step):
+        for index, send in enumerate([service.flows.value.delay, service.outbox.publish]):
+            args = (f"mail {next(numbers)}",) if index == 0 else ("mailed", {"number": next(numbers)})
+            step.run(f"send {index}", send, *args) if index < moved else send(*args)
+            for name in between:
+                step.run(name, int)
+        step.wait_for("go")
+        step.run("last", service.flows.value.delay, "last")
+
+    service.start(partial(code, 0))
+    service.signal("go")
+    for moved in releases:
+        assert service.state == "suspended"
+        service.release(partial(code, moved))
+        kit.run_for(100)
+    assert (service.state, service.done, len(kit.events())) == ("succeeded", ["mail 0", "last"], 1)
 
 
 def test_a_release_may_move_a_call_into_a_step(service):
