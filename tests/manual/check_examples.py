@@ -369,7 +369,7 @@ EXAMPLES = {
         outbox doctor
     """),
     "step-not-reached": example("""
-        refunded = set()
+        refunded: set[int] = set()
 
         @app.task(bind=True)
         def cancel(self, order_id):
