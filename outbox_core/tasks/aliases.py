@@ -40,12 +40,23 @@ def _by_name(annotation: Any) -> Any:
     if not annotation_issubclass(model, BaseModel):
         return annotation
     parameters = inspect.signature(model.model_validate).parameters.values()
-    if not any(one.name == "by_name" or one.kind is one.VAR_KEYWORD for one in parameters):
-        return annotation  # The model overrides the method.
+    takes_option = any(one.name == "by_name" or one.kind is one.VAR_KEYWORD for one in parameters)
 
     class ByName(BaseModel, defer_build=True):
         @classmethod
         def model_validate(cls, obj: Any, **options: Any) -> Any:
-            return model.model_validate(obj, **{**options, "by_name": True})
+            if takes_option:
+                return model.model_validate(obj, **{**options, "by_name": True})
+            return model.model_validate(_with_aliases(model, obj), **options)
 
     return ByName if model is annotation else ByName | None
+
+
+def _with_aliases(model: Any, data: object) -> object:
+    """Rename the keys that are names of fields, for a model that overrides `model_validate` without `by_name`."""
+    if not isinstance(data, dict):
+        return data
+    fields = model.model_fields.items()
+    aliases = {name: field.validation_alias for name, field in fields if isinstance(field.validation_alias, str)}
+    renamed = {name: alias for name, alias in aliases.items() if alias not in data and name not in aliases.values()}
+    return {renamed.get(name, name): value for name, value in data.items()}

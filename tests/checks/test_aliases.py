@@ -74,7 +74,7 @@ def test_the_next_task_of_a_chain_reads_a_returned_model_by_its_field_names():
         assert result.result == ["Line", 5, None]
 
 
-def test_a_model_that_overrides_model_validate_without_by_name_is_still_validated():
+def test_a_model_that_overrides_model_validate_without_by_name_reads_both():
     class Own(Line):
         @classmethod
         def model_validate(cls, obj, *, strict=None, context=None):
@@ -86,4 +86,4 @@ def test_a_model_that_overrides_model_validate_without_by_name_is_still_validate
         def bill(line: Own):
             return line.unit_price
 
-        assert bill({"unitPrice": 5}) == 5
+        assert (bill({"unitPrice": 5}), bill({"unit_price": 6})) == (5, 6)

@@ -87,12 +87,12 @@ class OutsideCalls:
             raise log.refusal
         if log.stopped is not None:
             return call.restore(None) if self.is_pausing() else call.send()
+        wait = log.path.expected
+        if wait and not (wait.follows_no_call or log.has_progressed):
+            return self.sent.assume_made(call)
         # An error that no step has raised need not have occurred in an earlier run, and nor need its handler's calls.
         error = sys.exception()
         is_in_new_handler = error is not None and not log.step_that_raised(error)
-        wait = log.path.expected
-        if wait and not (wait.follows_no_call or log.has_progressed or is_in_new_handler):
-            return self.sent.assume_made(call)
         is_repeated = self.sent.has_other(call.what)
         if (is_repeated or not is_in_new_handler) and not self.sent.has_raised(call.what, digest):
             log.check_new_call(call.what, is_repeated=is_repeated)

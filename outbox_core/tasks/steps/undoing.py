@@ -38,8 +38,9 @@ class UndoingStepLog(StoredStepLog):
         self._unwritten: dict[int, Undo] = {}
         self._late_undo = ""
         """The name of an undo that seems to follow its step, until that name is used again."""
-        self._adds_late_undos = False
-        """Whether an earlier run has stored such an undo. Refusing one now would strand a call that is under way."""
+        wait = self._workflow.open_wait
+        self._adds_late_undos = wait is not None and not wait.follows_no_call
+        """Whether the call was under way before such undos were refused, so that refusing one now would strand it."""
 
     def add_undo(self, name: str, signature: Any, *, on_failure: bool) -> None:
         """Add an undo for the next step of this name, unless an earlier run has."""

@@ -388,13 +388,33 @@ def test_allow_makes_the_call_with_its_new_arguments(timed, kit):
 # Workflows that release 0.8.0 has suspended
 
 
-@pytest.mark.parametrize("send", [with_new_argument, in_transaction])
+def in_handler(flows, numbers):
+    try:
+        flows.app.conf["missing"]
+    except KeyError:
+        with_new_argument(flows, numbers)
+
+
+@pytest.mark.parametrize("send", [with_new_argument, in_transaction, in_handler])
 def test_calls_without_a_record_are_skipped_in_all_later_runs(service, kit, send):
     send = partial(send, service.flows, count())
     service.start(lambda step: (send(), step.sleep("first", 1), service.flows.value.delay("new"), step.sleep("end", 1)))
     as_if_suspended_by_0_8(service)
     kit.run_to_the_end()
     assert (service.state, service.done) == ("succeeded", ["mail 0", "new"])
+
+
+def test_such_a_workflow_may_go_on_adding_undos_after_their_steps(service, kit):
+    def code(step):
+        for item in "ab":
+            step.sleep("pause", 1)
+            service.do(step, f"book {item}")
+            step.add_undo(f"book {item}", service.flows.total.s())
+
+    service.start(code)
+    as_if_suspended_by_0_8(service)
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["book a", "book b"])
 
 
 def test_a_call_that_replaces_a_sleep_is_not_taken_for_one_that_was_made(service, kit):
