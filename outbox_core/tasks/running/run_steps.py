@@ -10,6 +10,7 @@ from celery.exceptions import Retry
 
 from outbox_core.common.tracebacks import add_outer_frames
 from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.engine.run.branches import current_branches
 from outbox_core.engine.workflows.paths import WITHOUT_STEPS
 from outbox_core.errors import (
     ConfigurationError,
@@ -52,6 +53,8 @@ class RunSteps:
         self.log: CheckedStepLog | None = None
         self.sent: SentCalls | None = None
         """The calls that the body has made, which the log takes over if a step follows them."""
+        self.has_stopped = False
+        """Whether a step has ended the run, so that a later run starts its unfinished branches again."""
         self.final_error: BaseException | None = None
         """The error with which the function has ended, if `autoretry_for` must not retry it."""
         self.is_sending_own_retry = False
@@ -143,6 +146,8 @@ class RunSteps:
 
     def send_once(self, call: Outgoing[Any]) -> Any:
         """Make a call, event or signal of the task. The body's are noted, because a step may follow them."""
+        if self.has_stopped and current_branches.get() is not None:
+            return call.restore(None)
         if not self._state.body_started or self._state.body_ended or not self._may_have_steps:
             return call.send()
         with self._lock:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial, reduce
+from hashlib import sha256
 from itertools import islice
 from operator import or_
 from typing import TYPE_CHECKING, Any
@@ -38,7 +40,6 @@ from outbox_core.tasks.output.streams import positions_after, sharing_stream
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.steps.arguments import MAX_ITEMS, hash_arguments
 from outbox_core.tasks.steps.errors import encode_error
-from outbox_core.tasks.steps.sent import call_digest
 from outbox_core.tasks.steps.values import encode_call_result
 from outbox_core.tasks.task import calling_task
 
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import Caller, StoredStep, Workflow
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
 def require_durable(app: Any, signature: object) -> None:
@@ -138,7 +140,8 @@ def signature_arguments(signature: object) -> tuple[Sequence[object], Mapping[st
 
 def _digests(signature: Any) -> Iterator[str]:
     for task in tasks_in(signature):
-        yield call_digest((task["task"], list(task["args"]), sorted(task["kwargs"].items())))
+        text = repr((task["task"], list(task["args"]), sorted(task["kwargs"].items())))
+        yield sha256(_ADDRESS.sub("", text).encode(errors="replace")).hexdigest()[:12]
 
 
 def flattened(signature: Any) -> Any:

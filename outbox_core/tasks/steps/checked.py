@@ -10,6 +10,8 @@ from functools import partial
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any
 
+from celery.exceptions import Ignore
+
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import Finding
 from outbox_core.common.system import retry_transient
@@ -43,6 +45,7 @@ class CheckedStepLog(RetryingStepLog):
         self.refusal: InvalidInputError | None = None
         self._checks = run.runtime.checks
         self._held: PathChange | None = None
+        self._is_replaced = False
         self._values = ArgumentChanges(self._workflow)
         self._keys = ArgumentChanges(self._workflow)
         self._misplaced = MisplacedArguments(self._workflow, task.request.args or (), task.request.kwargs or {})
@@ -136,8 +139,7 @@ class CheckedStepLog(RetryingStepLog):
 
     def _require_caught_up(self, check: Check, what: str) -> None:
         """Fail a retried run that ends before a finished step or a recorded call. It has no wait to be held in."""
-        has_moved_on = self.has_progressed and bool(self._workflow.retry_arguments)
-        if self._workflow.open_wait is not None or has_moved_on:
+        if self._workflow.open_wait is not None:
             return
         if step := self.path.step_ahead():
             self._fail(check, f"{what} before step {step.label!r}, which an earlier run has finished")
@@ -187,6 +189,7 @@ class CheckedStepLog(RetryingStepLog):
         self._report_single_uses()
         self._check_late_undo("")
         self.pass_on_undos(replacement)
+        self._is_replaced = True
 
     def _report_departure(self, check: Check, place: str, wait: str) -> None:
         """Every held call is also counted as a changed workflow, which is how operators' tools find its task."""
@@ -295,7 +298,7 @@ class CheckedStepLog(RetryingStepLog):
         The call `is_repeated` if an earlier run has made one of its kind at this place.
         """
         check = Check.CALL_OUTSIDE_STEP
-        if self._checks.allows(check, self.task.name):
+        if self._checks.allows(check, self.task.name) or self.path.has_moved_on:
             return
         with self._lock:
             if is_repeated:
@@ -313,6 +316,18 @@ class CheckedStepLog(RetryingStepLog):
         """Also note the step's function."""
         self.outside.note_function(key, given.function)
         return super().arguments(key, given)
+
+    def patched(self, name: str) -> bool:
+        """Return the stored answer, or else whether the run has passed all that earlier runs have stored."""
+        super().patched(name)
+        with self._lock:
+            return self.path.patched(name, precedes_call=self.outside.sent.expects_call())
+
+    def note_handled_timeout(self) -> None:
+        """Fail the steps whose timeout the task is handling, so that later runs come to the same handler."""
+        with self._lock:
+            if self._cancelled:
+                self._note_timeout(sys.exception())
 
     def _takes_over_call(self, key: StepKey) -> bool:
         wait = self.path.expected_step()
@@ -369,6 +384,9 @@ class CheckedStepLog(RetryingStepLog):
                 self._end_path()
                 self._check_late_undo("")
                 self._check_shortened_loops()
+        elif isinstance(error, Ignore) and not (is_retry or self.refusal or self._is_replaced):
+            with suppress(Suspension, StrictModeError):
+                self._end_path()
         if not has_returned or self.stopped is not None or self.refusal is not None:
             if (self._held or self.refusal or self._second_look.wanted) and not self.outside.sent.has_assumed:
                 self.outside.sent.note_followed(self._next_position)  # Otherwise each further try would repeat them.

@@ -89,7 +89,13 @@ class RunPath:
     @property
     def may_be_behind(self) -> bool:
         """Whether the run is still expected to reach what earlier runs have stored."""
-        return not (self.has_arrived or self._workflow.changes_accepted)
+        return not (self.has_arrived or self._workflow.changes_accepted or self.has_moved_on)
+
+    @property
+    def has_moved_on(self) -> bool:
+        """Whether the task has retried itself with new arguments, as for the next page, and left no failed step."""
+        workflow = self._workflow
+        return bool(workflow.retry_arguments) and not workflow.error_step and workflow.open_wait is None
 
     def step_ahead(self) -> StoredStep | None:
         """Return a finished step that earlier runs have reached after all the steps that this run has reached.
@@ -185,13 +191,16 @@ class RunPath:
         if branch.is_body:
             self._last_passed = max(self._last_passed, position)
 
-    def patched(self, name: str) -> bool:
-        """Return whether the call takes the new path of this name. Raises InvalidInputError."""
+    def patched(self, name: str, *, precedes_call: bool) -> bool:
+        """Return whether the call takes the new path of this name. Raises InvalidInputError.
+
+        The patch `precedes_call` if an earlier run has made a call outside the steps at this place.
+        """
         if name not in self._asked:
             if name not in self._stored_patches and len({*self._asked, *self._stored_patches}) >= MAX_STEPS:
                 raise InvalidInputError(f"a task has at most {MAX_STEPS} patches; give `patched` a constant name")
             stored = self._stored_patches.get(name)
-            self._asked[name] = self.has_caught_up() if stored is None else stored
+            self._asked[name] = self.has_caught_up() and not precedes_call if stored is None else stored
         return self._asked[name]
 
     def has_caught_up(self) -> bool:

@@ -52,6 +52,8 @@ class _Log(Protocol):
 
     def step_that_raised(self, error: BaseException) -> str: ...
 
+    def note_handled_timeout(self) -> None: ...
+
     def check_new_call(self, what: str, *, is_repeated: bool) -> None: ...
 
     def leave_path(self, place: str, check: Check = ...) -> None: ...
@@ -91,6 +93,7 @@ class OutsideCalls:
         if wait and not (wait.follows_no_call or log.has_progressed):
             return self.sent.assume_made(call)
         # An error that no step has raised need not have occurred in an earlier run, and nor need its handler's calls.
+        log.note_handled_timeout()
         error = sys.exception()
         is_in_new_handler = error is not None and not log.step_that_raised(error)
         is_repeated = self.sent.has_other(call.what)
@@ -139,9 +142,11 @@ class OutsideCalls:
         return key in self._sending_steps or (is_sleep_over and self.sent.was_refused)
 
     def _send_in_step(self, call: Outgoing[Any], step: StoredStep) -> Any:
-        may_skip = step.kind is StepKind.RUN and not call.is_in_transaction()
-        if may_skip and (recorded := self.sent.take_for_step(call.what, digest_of(call), step.label)):
-            return call.restore(json.loads(recorded))
+        if step.kind is StepKind.RUN and not call.is_in_transaction():
+            if recorded := self.sent.take_for_step(call.what, digest_of(call), step.label):
+                return call.restore(json.loads(recorded))
+        elif self.sent.was_refused and self.sent.has_other(call.what):  # The step's other writes would be repeated.
+            self._log.check_new_call(call.what, is_repeated=True)
         wait = self._log.path.expected
         if step.key in self._sending_steps and wait and not wait.beside_branches:
             self._log.leave_path(place_of_step(*step.key))

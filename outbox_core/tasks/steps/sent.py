@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import io
 import json
-import re
 import sys
 import threading
 from collections import defaultdict, deque
@@ -37,12 +36,11 @@ if TYPE_CHECKING:
 
 _LINES_PER_TEXT = 10_000
 _HASH_CHARS = 8
-_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 _ANY_ARGUMENTS = "any"
 """In place of the hash, for a call that an earlier release has made without a record."""
 _IN_TRANSACTION = "transaction"
-"""In place of the hash, for a call that may have been rolled back. No call matches it."""
+"""In place of the hash, for a call that may have been rolled back. No call outside steps matches it."""
 _REFUSED = "refused"
 """In place of the hash, to say that a run was refused for calling with other arguments."""
 _MOVED = "moved"
@@ -82,27 +80,37 @@ class _Section:
             self.add(place, digest, _as_json(result))
 
 
-def call_digest(call: object) -> str:
-    """Return a hash of the whole of a call. Memory addresses are left out, because they differ between processes."""
-    text: str = safe_repr(call)  # type: ignore[no-untyped-call]
-    return sha256(_ADDRESS.sub("", text).encode(errors="replace")).hexdigest()[:12]
-
-
 def digest_of(call: Outgoing[Any]) -> str:
-    """Return the hash by which later runs recognize a call."""
-    return call_digest((call.what, call.identity()))
+    """Return the hash by which later runs recognize a call. It does not depend on the order of a dictionary."""
+    identity = (call.what, call.identity())
+    try:
+        text = json.dumps(identity, sort_keys=True, default=_content)
+    except (TypeError, ValueError, RecursionError):  # Pickle also takes cycles, and keys of any type.
+        text = _content(identity)
+    return sha256(text.encode(errors="replace")).hexdigest()[:16]
+
+
+def _content(value: object) -> Any:
+    """Return what JSON can show of another object. Its `repr` may leave out its attributes."""
+    if isinstance(value, set | frozenset):
+        return sorted(map(repr, value))
+    if not callable(value) and (attributes := getattr(value, "__dict__", None)):
+        return [type(value).__qualname__, attributes]
+    return safe_repr(value)  # type: ignore[no-untyped-call]
 
 
 def _as_json(result: Any) -> str:
-    plain = [result.as_tuple(), bound_tenants(result)] if isinstance(result, ResultBase) else result
-    return json.dumps(plain, default=astuple, separators=(",", ":"))
+    if isinstance(result, ResultBase):
+        result = [result.as_tuple(), bound_tenants(result), getattr(result, "duplicate", None)]
+    return json.dumps(result, default=astuple, separators=(",", ":"))
 
 
 def restored_result(app: Any, recorded: Any) -> Any:
     """Return the `AsyncResult` or `GroupResult` that a record stands for."""
-    ids, tenants = recorded
+    ids, tenants, is_duplicate = recorded
     result = result_from_tuple(ids, app)
     bind_to_tenants(result, tenants)
+    result.duplicate = is_duplicate
     return result
 
 
@@ -168,7 +176,7 @@ class SentCalls:
         """Like `take`, for a call that a release has moved into a step. After a refusal, its arguments may differ."""
         place = self._place(what)
         with self._lock:
-            recorded = [one for one in self._unmatched.get(place, ()) if one != _IN_TRANSACTION]
+            recorded = list(self._unmatched.get(place, ()))
             if digest not in recorded and recorded and (self.was_refused or _ANY_ARGUMENTS in recorded):
                 digest = recorded[0]
             if result := self._take(place, digest):

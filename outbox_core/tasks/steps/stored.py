@@ -146,12 +146,6 @@ class StoredStepLog(StepLog):
             if self.stopped is None and not self.is_stored(step):
                 self.path.note_unrecorded(place_of_step(*step.key))
 
-    def patched(self, name: str) -> bool:
-        """Return the stored answer, or else whether the run has returned to its open wait and all its stored steps."""
-        super().patched(name)
-        with self._lock:
-            return self.path.patched(name)
-
     def before_work(self) -> None:
         """Also store the progress, or leave the step to another worker if this one is shutting down."""
         super().before_work()

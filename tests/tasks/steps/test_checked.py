@@ -289,6 +289,16 @@ def test_step_not_reached_fires_and_holds_a_run_that_returns_before_its_wait(ser
     assert (service.state, "ship" in service.done) == ("succeeded", way_out == "patch")
 
 
+def test_ignore_before_the_wait_is_held_like_a_return(service):
+    def code(service, step):
+        guarded(service, step)
+        raise Ignore
+
+    with pytest.warns(OutboxWarning, match="step-not-reached"):
+        interrupt(service, code, waits=True)
+    assert service.state == "suspended"
+
+
 def guarded_in_a_step(service, step):
     if not step.run("status", lambda: "charge" in service.done):
         guarded(service, step)

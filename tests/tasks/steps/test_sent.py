@@ -1,6 +1,7 @@
 """The calls, events and signals that a workflow makes outside its steps are made once, or the workflow stops."""
 
 import asyncio
+import threading
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -11,6 +12,7 @@ from celery import chord, group
 from outbox_core import EffectNotFoundError, InvalidInputError, OutboxWarning
 from outbox_core.errors import RunCancelledError
 from outbox_core.tasks.steps import sent as records
+from outbox_core.tasks.steps.outside import Outgoing
 from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T29")
@@ -231,6 +233,90 @@ def test_an_alert_about_an_error_before_the_finished_steps_is_sent(service, kit)
     assert (service.state, service.done.count("alert")) == ("succeeded", 1)
 
 
+def test_a_later_run_sees_that_its_call_was_a_duplicate(service, kit):
+    seen = []
+    send = partial(service.flows.value.apply_async, ("mail",), task_id="fixed")
+    send()
+    service.start(lambda step: (seen.append(send().duplicate), step.sleep("pause", 1)))
+    kit.run_to_the_end()
+    assert seen == [True, True]
+
+
+class User:
+    def __init__(self, name):
+        self.name = name
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_same"),
+    [
+        ({"a": 1, "b": 2}, {"b": 2, "a": 1}, True),
+        (User("ann"), User("ann"), True),
+        (User("ann"), User("bob"), False),
+        (9.99, 19.99, False),
+        ({1: "a", "b": 2}, {1: "a", "b": 2}, True),
+        ({(1, 2): "a"}, {(1, 2): "b"}, False),
+    ],
+)
+def test_calls_are_compared_by_the_content_of_their_arguments(first, second, is_same):
+    one, other = (
+        records.digest_of(Outgoing("a call", partial(list, [arg]), int, int, None)) for arg in (first, second)
+    )
+    assert (one == other) is is_same
+
+
+def test_a_branch_that_outlives_a_suspension_leaves_its_call_to_the_next_run(timed, kit):
+    service = Service(timed, is_async=True)
+    is_suspended, has_called = threading.Event(), threading.Event()
+
+    async def beside():
+        await asyncio.to_thread(is_suspended.wait, 30)
+        timed.value.delay("mail")
+        has_called.set()
+
+    async def code(step):
+        branch = asyncio.create_task(beside())
+        await step.sleep("pause", 1)
+        await branch
+
+    service.start(code)
+    is_suspended.set()
+    assert has_called.wait(30)
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["mail"])
+
+
+def test_a_step_whose_timeout_has_led_to_a_call_times_out_in_later_runs_too(timed):
+    service = Service(timed, is_async=True)
+    durations = iter([30, 0])
+
+    async def code(step):
+        try:
+            await asyncio.wait_for(step.run("slow", asyncio.sleep, next(durations)), 0.05)
+        except TimeoutError:
+            timed.value.delay("too slow")
+        else:
+            timed.value.delay("in time")
+        await step.wait_for("go")
+
+    service.start(code)
+    service.signal("go")
+    assert (service.state, service.done) == ("succeeded", ["too slow"])
+
+
+def test_a_task_may_page_by_retrying_with_new_arguments(timed, kit):
+    def pages(self, page=0):
+        if page < 2:
+            timed.value.delay(f"before {page}")
+            self.step.run(f"page {page}", int)
+            timed.value.delay(f"after {page}")
+            self.retry((page + 1,))
+
+    result = timed.flow(pages).delay()
+    kit.run_to_the_end()
+    assert (result.state, sorted(timed.ran("value"))) == ("SUCCESS", ["after 0", "after 1", "before 0", "before 1"])
+
+
 # Calls that may repeat work
 
 
@@ -338,6 +424,25 @@ def test_several_refused_calls_can_be_moved_into_steps(service, kit, releases, b
         service.release(partial(code, moved))
         kit.run_for(100)
     assert (service.state, service.done, len(kit.events())) == ("succeeded", ["mail 0", "last"], 1)
+
+
+@pytest.mark.parametrize(
+    ("fix", "state"),
+    [
+        (lambda flows, step: step.run("mail", flows.value.delay, "mail 0"), "succeeded"),
+        (lambda flows, step: step.patched("mail") and step.run("mail", in_transaction, flows, None), "succeeded"),
+        (lambda flows, step: step.run("mail", in_transaction, flows, None), "failed"),
+    ],
+    ids=["only the call", "with a patch", "without a patch"],
+)
+def test_no_fix_repeats_the_call_of_a_transaction(service, kit, fix, state):
+    service.flows.broken.add("ship")
+    service.start(lambda step: (in_transaction(service.flows, None), service.do(step, "ship")))
+    service.flows.broken.clear()
+    kit.run_to_the_end()
+    service.release(lambda step: (fix(service.flows, step), service.do(step, "ship")))
+    service.change("retry")
+    assert (service.state, service.done.count("mail 0")) == (state, 1)
 
 
 def test_a_release_may_move_a_call_into_a_step(service):
