@@ -14,7 +14,7 @@ import pytest
 from tests.tasks.steps.driver import Driver
 from tests.tasks.steps.interpreter import FileLedger, register_with_files
 from tests.tasks.steps.oracle import violations
-from tests.tasks.steps.programs import generate
+from tests.tasks.steps.programs import generate, with_retry_steps
 from tests.tiers import SEED
 from tests.waiting import wait_until
 
@@ -108,7 +108,7 @@ def test_programs_keep_the_rules_on_workers(deploy, server):
     workers = Workers(shop)
 
     def judged(seed):
-        program = generate(seed)
+        program = with_retry_steps(generate(seed))
         return violations(program, WorkerDriver(workers, program, server.url).run(), exact=False)
 
     with ThreadPoolExecutor(6) as pool:
