@@ -428,6 +428,7 @@ class Attempt:
             if self._steps.log is None:
                 raise
             is_revoked = isinstance(error, Ignore) and self._check.has_seen_revocation
+            self._steps.was_interrupted = self._steps.log.is_interrupted
             self._steps.log.finish(error, is_retry=self._retry.call is not None or is_revoked)
             if self._steps.log.stopped is None:
                 raise
@@ -440,7 +441,6 @@ class Attempt:
             is_unfinished = self._retry.call is not None or self._check.has_seen_revocation
             self._steps.log.finish(None, is_retry=is_unfinished)
         self._lost = self._steps.log.lost
-        self._steps.has_stopped = self._steps.log.stopped is not None
         return self._steps.log.stopped
 
     def stored_arguments(self) -> tuple[Any, Any] | None:

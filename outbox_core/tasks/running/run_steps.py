@@ -53,8 +53,8 @@ class RunSteps:
         self.log: CheckedStepLog | None = None
         self.sent: SentCalls | None = None
         """The calls that the body has made, which the log takes over if a step follows them."""
-        self.has_stopped = False
-        """Whether a step has ended the run, so that a later run starts its unfinished branches again."""
+        self.was_interrupted = False
+        """Whether the run is over, and a step has ended it. It outlasts `log`."""
         self.final_error: BaseException | None = None
         """The error with which the function has ended, if `autoretry_for` must not retry it."""
         self.is_sending_own_retry = False
@@ -146,8 +146,11 @@ class RunSteps:
 
     def send_once(self, call: Outgoing[Any]) -> Any:
         """Make a call, event or signal of the task. The body's are noted, because a step may follow them."""
-        if self.has_stopped and current_branches.get() is not None:
-            return call.restore(None)
+        if self.was_interrupted and current_branches.get() is not None:
+            raise InvalidInputError(
+                f"task {self._task.name}: {call.what} is not made, because its asyncio task has outlived the run, and "
+                "the next run starts it again; start that task in a TaskGroup or, if runs share it, in the lifespan"
+            )
         if not self._state.body_started or self._state.body_ended or not self._may_have_steps:
             return call.send()
         with self._lock:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -71,7 +72,8 @@ class CheckedStepLog(RetryingStepLog):
             self.outside.sent.note_followed(self._positions.get((name, number), self._next_position))
         self._check_late_undo(name)
         place = place_of_step(name, number)
-        if stored is None and kind is not StepKind.SLEEP:  # Another sleep may be the open one under a new name.
+        # Another sleep may be the open one under a new name.
+        if stored is None and kind is not StepKind.SLEEP and not self.path.may_repeat(place):
             self._pass_sleep_if_over()
         if stored is None and self._workflow.sent and self._takes_over_call((name, number)):
             self._leave_to_patched_worker()
@@ -388,7 +390,7 @@ class CheckedStepLog(RetryingStepLog):
             with suppress(Suspension, StrictModeError):
                 self._end_path()
         if not has_returned or self.stopped is not None or self.refusal is not None:
-            if (self._held or self.refusal or self._second_look.wanted) and not self.outside.sent.has_assumed:
+            if (self.is_interrupted or self.refusal) and not self.outside.sent.has_assumed:
                 self.outside.sent.note_followed(self._next_position)  # Otherwise each further try would repeat them.
             with suppress(Suspension):
                 self.outside.store()

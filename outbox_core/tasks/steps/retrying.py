@@ -77,6 +77,7 @@ class RetryingStepLog(PagingStepLog):
         """The calls whose signatures have an undo."""
         self._kept_answers: list[StoredStep] = []
         self._hidden_error: Exception | None = None
+        self._retries_step = False
         self._after_errors = StepsAfterErrors(self._failures)
         self._cancelled: list[tuple[BaseException, StoredStep]] = []
 
@@ -206,8 +207,14 @@ class RetryingStepLog(PagingStepLog):
         self._store_errors(self._raised)  # The retry is not for these, so it must not repeat their steps.
         if self.lost is not None:
             return None
+        self._retries_step = True
         self.stopped = None
         return error
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the run has ended where the function did not ask for it, so that a later run goes on."""
+        return self.stopped is not None or self._retries_step
 
     def _store_errors(self, steps: list[StoredStep]) -> None:
         """Store errors that no step has followed as caught ones, so that the next run gets them again."""
@@ -277,7 +284,11 @@ class RetryingStepLog(PagingStepLog):
             return False
         if self._has_last_error(error):
             return True
-        if any(step.is_last_error for step in self._causes(error)) or self.done_after(error):
+        if any(step.is_last_error for step in self._causes(error)):
+            return True
+        if names := self.done_after(error):
+            detail = f"task {self.task.name} is not retried, because step {names[0]!r} has handled this error"
+            error.add_note(f"{detail}. If it does no harm, allow handled-step-retried:{self.task.name}/{names[0]}.")
             return True
         wrapped = list(wrapped_errors(error))
         failures = ((cause, step) for cause, step in self._failures if cause in wrapped)

@@ -10,6 +10,7 @@ from uuid import uuid4
 
 import pytest
 from celery import current_task
+from celery.exceptions import Ignore
 
 from outbox_core import OutboxWarning, install
 from outbox_core.tasks.steps.arguments import by_name, hash_arguments

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import count
 
@@ -116,14 +116,14 @@ def test_many_calls_are_recorded_in_chunks_and_a_new_one_is_not_skipped(flows, m
                 flows.value.apply_async((user,), countdown=3_600)
         step.wait_for("go")
 
-    service.start(partial(code, 45))
+    service.start(partial(code, 43))
     assert [bool(one["chunk_id"]) for one in service.row.document["sent"].values()] == [True, True, False]
-    service.release(partial(code, 46))
+    service.release(partial(code, 44))
     with is_held_for_call():
         service.signal("go")
-    service.release(partial(code, 45))
+    service.release(partial(code, 43))
     service.resume()
-    assert (service.state, len(list(service.outbox.find_tasks(name="value")))) == ("succeeded", 45)
+    assert (service.state, len(list(service.outbox.find_tasks(name="value")))) == ("succeeded", 43)
 
 
 def test_a_call_that_a_batch_still_holds_is_recorded_only_when_it_is_stored(service, kit):
@@ -271,7 +271,8 @@ def test_a_branch_that_outlives_a_suspension_leaves_its_call_to_the_next_run(tim
 
     async def beside():
         await asyncio.to_thread(is_suspended.wait, 30)
-        timed.value.delay("mail")
+        with pytest.raises(InvalidInputError, match="outlived the run") if not has_called.is_set() else nullcontext():
+            timed.value.delay("mail")
         has_called.set()
 
     async def code(step):
@@ -282,6 +283,31 @@ def test_a_branch_that_outlives_a_suspension_leaves_its_call_to_the_next_run(tim
     service.start(code)
     is_suspended.set()
     assert has_called.wait(30)
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["mail"])
+
+
+def test_a_call_beside_a_step_that_is_retried_is_made_once(timed, kit):
+    service = Service(timed, is_async=True, autoretry_for=(ConnectionError,))
+    errors = [ConnectionError()]
+
+    async def code(step):
+        has_begun, has_called = asyncio.Event(), asyncio.Event()
+
+        async def flaky():
+            has_begun.set()
+            await has_called.wait()
+            if errors:
+                raise errors.pop()
+
+        async def beside():
+            await has_begun.wait()
+            timed.value.delay("mail")
+            has_called.set()
+
+        await asyncio.gather(step.run("flaky", flaky), beside())
+
+    service.start(code)
     kit.run_to_the_end()
     assert (service.state, service.done) == ("succeeded", ["mail"])
 
