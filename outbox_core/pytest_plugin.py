@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from contextlib import closing
+from functools import partial
 from secrets import token_hex
 from typing import TYPE_CHECKING
 
 import pytest
+from celery.contrib.testing import worker
 
 from outbox_core.dev import EmbeddedMongo, EmbeddedPostgres
 from outbox_core.settings import Settings, load_settings
 from outbox_core.tasks import framework
+from outbox_core.tasks.no_broker import has_no_broker
 from outbox_core.worker.celery.install import install
 
 if TYPE_CHECKING:
@@ -72,5 +75,9 @@ def _django_fixtures(request: pytest.FixtureRequest) -> set[str]:
 
 @pytest.fixture(autouse=True)
 def _install_before_the_worker_starts(request: pytest.FixtureRequest) -> None:
-    if "celery_app" in request.fixturenames:
-        request.getfixturevalue("celery_outbox")
+    if "celery_app" not in request.fixturenames:
+        return
+    request.getfixturevalue("celery_outbox")
+    if has_no_broker(request.getfixturevalue("celery_app")):  # Celery would ping the worker with an ordinary task.
+        start = partial(worker.start_worker, perform_ping_check=False)
+        request.getfixturevalue("monkeypatch").setattr(worker, "start_worker", start)

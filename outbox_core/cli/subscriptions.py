@@ -26,11 +26,8 @@ from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import AccessDeniedError, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.declaring import remove_declared
-from outbox_core.events.shared import start_time, store_to_change
-from outbox_core.events.staged_events import relay_tenant
 from outbox_core.events.subscribing import (
     check_handler,
-    enable_subscription,
     require_storable,
     subscribe,
     target_of,
@@ -38,7 +35,6 @@ from outbox_core.events.subscribing import (
     update_subscription,
 )
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
-from outbox_core.events.webhooks import end_automatic_pause
 from outbox_core.handlers import registry
 from outbox_core.operations.backfill.selecting import earlier_worker
 from outbox_core.operations.deliveries import endpoint_of
@@ -263,20 +259,17 @@ def disable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     JSON: {"sub_id", "changed": true or false}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        stored = store_to_change(outbox.store, tenant, sub_id)
-        changed = stored.set_enabled(sub_id, enabled=False)
-        end_automatic_pause(outbox.store, outbox.runtime, tenant, sub_id)
-        disabled = [one for one in stored.all() if one.sub_id == sub_id]
-        _warn_of_drops(outbox, disabled, "enable it")
+        changed = outbox.disable_subscription(tenant, sub_id)
+        _warn_of_drops(outbox, [one for one in outbox.subscriptions(tenant) if one.sub_id == sub_id][:1])
     _print_changed(sub_id, "disabled", changed=changed, as_json=as_json)
 
 
-def _warn_of_drops(outbox: Outbox, ended: Iterable[Subscription], undo: str) -> None:
+def _warn_of_drops(outbox: Outbox, ended: Iterable[Subscription]) -> None:
     for waiting, _failed in backlogs_of(outbox.store, ended).values():
         if waiting.number:
             say(
-                f"warning: its waiting calls ({waiting.text}) are dropped as they become due; to keep them, {undo} "
-                "and use `outbox pause subscription`, or deliver them later with `outbox subscriptions backfill`"
+                f"warning: its waiting calls ({waiting.text}) are dropped as they become due; once it is back, "
+                "`outbox subscriptions backfill` delivers them"
             )
             _warn_of_unrecorded_drops(outbox)
 
@@ -299,12 +292,7 @@ def enable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     JSON: {"sub_id", "changed": true or false}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        stored = store_to_change(outbox.store, tenant, sub_id)
-        if tenant == ALL_TENANTS:
-            changed = stored.set_enabled(sub_id, enabled=True, since=start_time(outbox.store, outbox.runtime))
-        else:
-            relay_tenant(outbox.tenant(tenant), outbox.runtime)
-            changed = enable_subscription(outbox.tenant(tenant), sub_id)
+        changed = outbox.enable_subscription(tenant, sub_id)
     _print_changed(sub_id, "enabled", changed=changed, as_json=as_json)
 
 
@@ -326,13 +314,9 @@ def remove(*, tenant: str | None, sub_id: str, as_json: bool) -> None:
             remove_declared(outbox.store, sub_id)
             existed = True
         else:
-            stored = store_to_change(outbox.store, tenant, sub_id)
-            removed = [one for one in stored.get([sub_id]).values() if isinstance(one, Subscription)]
-            existed = stored.remove(sub_id)
-            # Even if it is missing, because an earlier command may have been interrupted here.
-            end_automatic_pause(outbox.store, outbox.runtime, tenant, sub_id)
-            if existed:
-                _warn_of_drops(outbox, removed, "add it again")
+            removed = [one for one in outbox.subscriptions(tenant) if one.sub_id == sub_id][:1]
+            if existed := outbox.unsubscribe(tenant, sub_id):
+                _warn_of_drops(outbox, removed)
         if not existed:
             advice = "; for a tenant's own, name its tenant" if tenant == ALL_TENANTS else ""
             raise SubscriptionNotFoundError(f"tenant {tenant} has no subscription {sub_id!r}{advice}")

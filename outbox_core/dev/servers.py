@@ -430,7 +430,8 @@ class EmbeddedPostgres(EmbeddedServer):
             new = self.folder / "new"
             shutil.rmtree(new, ignore_errors=True)
             new.mkdir()
-            options = ("--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync")
+            letters = "--lc-ctype=en_US.UTF-8" if sys.platform == "darwin" else "--lc-ctype=C.UTF-8"
+            options = ("--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale", letters, "--no-sync")
             _run("initdb", [*_without_root(new), programs / "initdb", *options, new])
             new.rename(self._data)
         settings = [f"--{name}={value}" for name, value in self._parameters.items()]

@@ -262,6 +262,41 @@ class EventMethods(TaskMethods):
         sub_id = require_id(as_id(sub_id), "subscription id")
         return update_subscription(self.store, self.runtime, as_id(tenant), sub_id, fields, check)
 
+    def unsubscribe(self, tenant: Id, sub_id: Id) -> bool:
+        """Remove a subscription, and return whether it existed.
+
+        Its waiting calls and deliveries are dropped, even if a new subscription then takes its id.
+        """
+        from outbox_core.events.subscribing import unsubscribe  # noqa: PLC0415 - as in subscribe
+
+        check_no_transaction(self.runtime, "unsubscribe")
+        return unsubscribe(self.store, self.runtime, as_id(tenant), require_id(as_id(sub_id), "subscription id"))
+
+    async def aunsubscribe(self, tenant: Id, sub_id: Id) -> bool:
+        """Like `unsubscribe`, without blocking the event loop."""
+        return await self._in_thread(lambda _: self.unsubscribe(tenant, sub_id), None)
+
+    def disable_subscription(self, tenant: Id, sub_id: Id) -> bool:
+        """Stop giving events to a subscription, and return whether it was enabled.
+
+        Its waiting calls and deliveries are dropped. To keep them, pause it instead. Raises SubscriptionNotFoundError.
+        """
+        return self._set_enabled("disable_subscription", tenant, sub_id, enabled=False)
+
+    def enable_subscription(self, tenant: Id, sub_id: Id) -> bool:
+        """Give a subscription the events that are published from now on, and return whether it was disabled.
+
+        `backfill` gives it those that it has missed. Raises SubscriptionNotFoundError.
+        """
+        return self._set_enabled("enable_subscription", tenant, sub_id, enabled=True)
+
+    def _set_enabled(self, method: str, tenant: Id, sub_id: Id, *, enabled: bool) -> bool:
+        from outbox_core.events.subscribing import set_enabled  # noqa: PLC0415 - as in subscribe
+
+        check_no_transaction(self.runtime, method)
+        sub_id = require_id(as_id(sub_id), "subscription id")
+        return set_enabled(self.store, self.runtime, as_id(tenant), sub_id, enabled=enabled)
+
     def _check_subscription(self, tasks: Tasks, subscription: Subscription) -> None:
         from outbox_core.events.subscribing import check_handler, unmatchable_terms  # noqa: PLC0415 - as in subscribe
 

@@ -63,7 +63,7 @@ from outbox_core.events.bots import Run, event_argument, launch_arguments
 from outbox_core.events.endpoints import EndpointGoneError, EndpointHolds, NotSent, PausedMeanwhile
 from outbox_core.events.matching import placement_of
 from outbox_core.events.model import Event
-from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, mismatch
+from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, is_for_predecessor, mismatch
 from outbox_core.events.transaction import claim_transaction, commit_outcome
 from outbox_core.events.webhooks import (
     pause_gone_endpoint,
@@ -238,7 +238,7 @@ def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
     """Return the outcome of a launch that must not run, or None if it must."""
     if _was_dropped(job):
         return Dropped(DropReason.SUBSCRIPTION_DISABLED)
-    subscription = _current_subscription(job.effect, job.context)
+    subscription = _current_subscription(job)
     if not isinstance(subscription, Subscription):
         return subscription
     if subscription.mode == BOARD_MODE:
@@ -337,11 +337,12 @@ def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscriptio
     return Rerouted(wanted) if must_move or wanted.key or lacks_limit or lacks_queue else None
 
 
-def _current_subscription(effect: Effect, context: ExecutionContext) -> Subscription | Outcome:
+def _current_subscription(job: EventJob) -> Subscription | Outcome:
     """Return the current subscription, or the effect's outcome if it must not run now.
 
     An effect that has consumed its labels still runs after the match terms change.
     """
+    effect, context = job.effect, job.context
     if context.is_paused(effect):
         return Paused()
     subscription = context.subscriptions.get(effect.sub_id)
@@ -349,6 +350,9 @@ def _current_subscription(effect: Effect, context: ExecutionContext) -> Subscrip
         return Dropped(DropReason.SUBSCRIPTION_NOT_FOUND)
     if isinstance(subscription, str):
         return Failed(f"the subscription cannot be read: {subscription}", error_class="UnreadableSubscription")
+    event = context.events.get(effect.event_id)
+    if is_for_predecessor(subscription, job, effect.seq, event.recorded_at if isinstance(event, Event) else None):
+        return Dropped(DropReason.SUBSCRIPTION_NOT_FOUND)
     # The stored launches of a declared subscription run, whatever has become of it.
     return subscription if subscription.declared else _if_still_wanted(effect, subscription)
 

@@ -21,7 +21,7 @@ from outbox_core.events.shared import start_time, store_to_change
 from outbox_core.events.staged_events import relay_tenant
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, Subscription, differences
 from outbox_core.events.versions import declared_by
-from outbox_core.events.webhooks import changes_endpoint
+from outbox_core.events.webhooks import changes_endpoint, end_automatic_pause
 from outbox_core.handlers import registry
 from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
 
@@ -277,6 +277,26 @@ def enable_subscription(store: TenantStore, sub_id: str) -> bool:
         raise SubscriptionNotFoundError(f"tenant {store.tenant_id} has no subscription {sub_id!r}")
     horizon = store.log.horizon(store.progress.load().seq)
     return store.subscriptions.set_enabled(sub_id, enabled=True, horizon=horizon)
+
+
+def set_enabled(store: Store, runtime: Runtime, tenant: str, sub_id: str, *, enabled: bool) -> bool:
+    """Enable or disable a subscription of a tenant or of all, and return whether that has changed it."""
+    subscriptions = store_to_change(store, tenant, sub_id)
+    if not enabled:
+        changed = subscriptions.set_enabled(sub_id, enabled=False)
+        end_automatic_pause(store, runtime, tenant, sub_id)
+        return changed
+    if tenant == ALL_TENANTS:
+        return subscriptions.set_enabled(sub_id, enabled=True, since=start_time(store, runtime))
+    relay_tenant(store.tenant(tenant), runtime)  # Earlier events must be in the log, so that they do not match.
+    return enable_subscription(store.tenant(tenant), sub_id)
+
+
+def unsubscribe(store: Store, runtime: Runtime, tenant: str, sub_id: str) -> bool:
+    """Remove a subscription of a tenant or of all, and return whether it existed."""
+    existed = store_to_change(store, tenant, sub_id).remove(sub_id)
+    end_automatic_pause(store, runtime, tenant, sub_id)  # Even if it is missing: an earlier call may have died here.
+    return existed
 
 
 def unmatchable_terms(subscription: Subscription, *, has_own_sources: bool = False) -> tuple[str, ...]:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.engine.model.effect import BOARD
+from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.pauses.scopes import Scope, holds
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.model import Horizon, wrong_type
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.effect import Attributes
+    from outbox_core.engine.model.job import Job
     from outbox_core.events.model import Event
 
 VERSION_BYTES = 12
@@ -222,6 +224,24 @@ class Subscription:
     def begins_in_future(self, now: datetime) -> bool:
         """Return whether it begins at a time, and that is later than `now`."""
         return self.for_all_tenants and self.created_at is not None and self.created_at > now
+
+
+def is_for_predecessor(subscription: Subscription, job: Job, seq: int, recorded_at: datetime | None = None) -> bool:
+    """Return whether a launch or its call was made for a removed subscription, whose id this one has taken.
+
+    `seq` and `recorded_at` are those of its event. A subscription gets an event that is older than itself only from a
+    backfill, or after the server's clock has gone back.
+    """
+    created_at = subscription.created_at
+    if created_at is None or subscription.declared or subscription.catch_up or created_at > job.now():
+        return False
+    stored_at = job.effect.first_created_at or job.effect.created_at
+    if job.effect.rank == BACKFILL_RANK:
+        return stored_at < created_at
+    event_time = recorded_at or stored_at
+    if subscription.shared:
+        return event_time < created_at
+    return subscription.horizon.covers(seq) and event_time <= created_at  # Enabling moves only the horizon.
 
 
 def with_all_tenants(own: Sequence[Subscription], of_all: Iterable[Subscription]) -> list[Subscription]:

@@ -76,6 +76,7 @@ def kit():
 def commit_a_call(task, url):
     with psycopg.connect(url) as connection:
         connection.execute("CREATE TABLE orders ()")
+        assert connection.execute("SELECT lower(%s)", ["\\u00c4"]).fetchone() == ("\\u00e4",)
         return task.apply_async([2], session=connection)
 
 
@@ -90,8 +91,15 @@ def test_a_worker(celery_worker, outbox_postgres_url):
 """
 
 
+NO_BROKER = """
+@pytest.fixture(scope="session")
+def celery_config():
+    return {"broker_url": "outbox://", "result_backend": "outbox"}
+"""
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("tests", [TESTS, SQL_TESTS], ids=["MongoDB", "PostgreSQL"])
+@pytest.mark.parametrize("tests", [TESTS, SQL_TESTS, TESTS + NO_BROKER], ids=["MongoDB", "PostgreSQL", "no broker"])
 def test_the_fixtures_run_durable_tasks_isolate_tests_and_leave_no_thread(tmp_path, mongo_server, tests):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_shop.py").write_text(tests)

@@ -1,0 +1,83 @@
+"""An application removes, disables and enables endpoints. A new endpoint never gets a removed one's deliveries."""
+
+import asyncio
+
+import pytest
+
+from outbox_core import InvalidInputError, SubscriptionNotFoundError
+from outbox_core.testing import OutboxTest
+
+pytestmark = pytest.mark.promise("E71")
+
+OPERATOR = {"by": "ann", "why": "test"}
+every_owner = pytest.mark.parametrize("owner", ["test", "*"])
+
+
+def publish(kit, number):
+    kit.publish("paid", {"number": number})
+    kit.drain_and_run_all()
+
+
+@every_owner
+@pytest.mark.parametrize("status", [500, 410, 400], ids=["waiting", "paused", "failed"])
+def test_a_new_endpoint_with_the_same_id_gets_only_new_events(kit, endpoints, owner, status):
+    endpoints.answers["old"] = (status, {})
+    kit.outbox.subscribe(owner, "shop", "webhook", vars=endpoints.vars("old"))
+    publish(kit, 0)
+    assert [kit.outbox.unsubscribe(owner, "shop"), asyncio.run(kit.outbox.aunsubscribe(owner, "shop"))] == [True, False]
+    kit.outbox.subscribe(owner, "shop", "webhook", vars=endpoints.vars("new"))
+    publish(kit, 1)
+    kit.outbox.find_tasks(tenant="test", subscription="shop", state="failed").change("retry", **OPERATOR)
+    kit.run_to_the_end()
+    assert (len(endpoints.requests_to("old")), endpoints.accepted("new")) == (1, [1])
+
+    assert kit.backfill("shop").dropped == 1
+    kit.run_to_the_end()
+    assert endpoints.accepted("new") == [1, 0]
+
+
+@every_owner
+def test_a_backfill_of_a_removed_endpoint_does_not_reach_the_new_one(kit, endpoints, owner):
+    publish(kit, 0)
+    kit.outbox.subscribe(owner, "shop", "webhook", vars=endpoints.vars("old"))
+    assert kit.backfill("shop").given == 1
+    kit.outbox.unsubscribe(owner, "shop")
+    kit.advance(1)
+    kit.outbox.subscribe(owner, "shop", "webhook", vars=endpoints.vars("new"))
+    kit.run_to_the_end()
+    assert endpoints.requests_to("old") + endpoints.requests_to("new") == []
+
+
+def test_the_waiting_call_of_a_removed_subscription_does_not_run_for_its_successor(app):
+    urls = []
+    task = app.task(name="shop.post", shared=False)(lambda url: urls.append(url))  # noqa: PLW0108 - a signature
+    with OutboxTest(app=app) as kit:
+        kit.outbox.subscribe("test", "shop", task, vars={"url": "old"}, delay="1m")
+        publish(kit, 0)
+        kit.outbox.unsubscribe("test", "shop")
+        kit.outbox.subscribe("test", "shop", task, vars={"url": "new"})
+        publish(kit, 1)
+        kit.run_to_the_end()
+    assert urls == ["new"]
+
+
+@every_owner
+def test_a_disabled_endpoint_gets_only_the_events_after_it_is_enabled(kit, endpoints, owner):
+    outbox = kit.outbox
+    outbox.subscribe(owner, "shop", "webhook", vars=endpoints.vars("shop"))
+    assert [outbox.disable_subscription(owner, "shop") for _ in range(2)] == [True, False]
+    publish(kit, 0)
+    assert [outbox.enable_subscription(owner, "shop") for _ in range(2)] == [True, False]
+    publish(kit, 1)
+    assert endpoints.accepted("shop") == [1]
+
+
+def test_a_tenant_cannot_change_a_missing_subscription_or_that_of_all_tenants(kit, endpoints):
+    outbox = kit.outbox
+    outbox.subscribe("*", "warehouse", "webhook", vars=endpoints.vars("warehouse"))
+    for change in (outbox.enable_subscription, outbox.disable_subscription):
+        with pytest.raises(SubscriptionNotFoundError):
+            change("test", "shop")
+    for change in (outbox.enable_subscription, outbox.disable_subscription, outbox.unsubscribe):
+        with pytest.raises(InvalidInputError, match="is for all tenants"):
+            change("test", "warehouse")
