@@ -79,6 +79,9 @@ mapped_task: ContextVar[Task | None] = ContextVar("mapped", default=None)
 _async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", default=None)
 """The running coroutine's task and request. Celery keeps them per thread, and coroutines share one."""
 
+_starting_request: ContextVar[tuple[Task, Any] | None] = ContextVar("starting_request", default=None)
+"""The running task and its request, for the threads that it starts with a copy of its context."""
+
 
 class _Default(cached_property[_T]):
     """A property that is not cached, and that yields to an attribute of the same name that a base class sets."""
@@ -198,10 +201,13 @@ class DurableTask(Task):
 
     @property
     def request(self) -> Any:
-        """The current request, also inside a coroutine."""
+        """The current request, also inside a coroutine, or a thread that has the task's context."""
         running = _async_request.get()
         if running is not None and running[0] is self:
             return running[1]
+        starting = _starting_request.get()
+        if starting is not None and starting[0] is self and self.request_stack.top is None:
+            return starting[1]
         return thread_request(self)
 
     @_Default
@@ -295,6 +301,19 @@ class DurableTask(Task):
         retry = partial(super().retry, *args, **options)
         cause = error if isinstance(error, BaseException) else sys.exception()
         return retry() if attempt is None else attempt.retry(self.request, retry, cause)
+
+    def signature_from_request(
+        self, request: Any = None, args: Any = None, kwargs: Any = None, queue: Any = None, **options: Any
+    ) -> Any:
+        """Return the signature of a retry. It stays in the call's queue, unless it is given a route.
+
+        Celery repeats the message's exchange and routing key. A stored call has only its queue, which the routing key
+        of its task or route would override.
+        """
+        retry = super().signature_from_request(request, args, kwargs, queue, **options)
+        if self._own_attempt() and not (queue or options.get("exchange") or options.get("routing_key")):
+            retry.set(exchange="", exchange_type="direct")
+        return retry
 
     def replace(self, sig: Any) -> Any:
         """Replace the running task. The replacement is stored with its outcome, and takes over its id."""
@@ -440,15 +459,15 @@ def outbox_of(task: Task) -> TaskMethods:
     return outbox
 
 
-def coroutine_task() -> Any:
-    """Return the task whose coroutine is running, or None."""
-    running = _async_request.get()
+def context_task() -> Any:
+    """Return the task whose coroutine is running, or whose context this thread has, or None."""
+    running = _async_request.get() or _starting_request.get()
     return running and running[0]
 
 
 def calling_task(app: Any) -> Any:
     """Return the application's task that is running, or None."""
-    task = coroutine_task() or app.current_worker_task
+    task = (None if _async_request.get() else app.current_worker_task) or context_task()
     if task is None or (task.name.startswith("outbox.") and not is_durable(task)):
         return None
     return task
@@ -547,13 +566,19 @@ def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., 
     return run
 
 
+def _call_with_request(task: DurableTask, function: Callable[[], _T]) -> _T:
+    request = task.request
+    with nullcontext() if request.called_directly else assigned(_starting_request, (task, request)):
+        return call_as_run(task, function)
+
+
 def _wrap_call(cls: Any) -> None:
     """Wrap the concrete class's `__call__`, because base classes such as Flask's override it without calling up."""
     own = vars(cls).get("__call__")
 
     def call(self: DurableTask, /, *args: Any, **kwargs: Any) -> Any:
         function = partial(own, self) if own else super(cls, self).__call__
-        body = partial(call_as_run, self, partial(function, *args, **kwargs))
+        body = partial(_call_with_request, self, partial(function, *args, **kwargs))
         claimed = around_body.get()
         if claimed is not None and claimed[0] is self:
             _task, run_body = claimed

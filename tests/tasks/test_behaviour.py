@@ -153,6 +153,8 @@ def test_inspect_describes_running_scheduled_and_revoked_calls(shop):
     assert (active[running.id]["acknowledged"], active[running.id]["delivery_info"]) == (True, delivery_info)
     assert scheduled[waiting.id]["eta"] == eta.isoformat()
     assert scheduled[waiting.id]["request"]["delivery_info"] == delivery_info
+    described = {waiting.id: ["scheduled", scheduled[waiting.id]["request"]]}
+    wait_until(lambda: inspect.query_task(waiting.id, "unknown")["main@test"] == described)
     waiting.revoke()
     wait_until(lambda: waiting.id in inspect.revoked()["main@test"])
 

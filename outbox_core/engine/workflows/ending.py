@@ -71,7 +71,7 @@ def calls_after_outcome(
     if call.has_followers and settled.outcome in {DropReason.REVOKED, DropReason.EXPIRED}:
         calls += ending_canvas(entropy, effect.tenant_id, effect.queue, effect.task_id)
     if settled.outcome in _WITHOUT_PART:
-        calls += _own_call(END_REPLACED, entropy, effect.tenant_id, effect.queue, call.continues)
+        calls += ending_replaced(entropy, effect.tenant_id, effect.queue, call.continues)
     if settled.outcome == RAISED:
         calls += _own_call(CLOSE_REPLACED, entropy, effect.tenant_id, effect.queue, call.continues)
     if call.workflow and settled.outcome == DropReason.REVOKED:
@@ -166,7 +166,7 @@ def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: str, reaso
 
 def ending_relatives(entropy: Entropy, task: StoredEffect, queue: str) -> list[NewTask]:
     """Return the calls that end the tasks which a stopped task continues, waits for or was replaced by."""
-    replaced = _own_call(END_REPLACED, entropy, task.tenant_id, queue, task.continues)
+    replaced = ending_replaced(entropy, task.tenant_id, queue, task.continues)
     revoked = revoking(entropy, task.tenant_id, queue, task.dependent_tasks, like=task.task_id)
     return [*replaced, *revoked]
 
@@ -184,6 +184,11 @@ def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequenc
 def ending_canvas(entropy: Entropy, tenant_id: str, queue: str, task_id: str) -> list[NewTask]:
     """Return the call that revokes the results after a stopped task, and calls its error links if it is overdue."""
     return _own_call(END_CANVAS, entropy, tenant_id, queue, [task_id])
+
+
+def ending_replaced(entropy: Entropy, tenant_id: str, queue: str, task_ids: Sequence[str]) -> list[NewTask]:
+    """Return the call that ends replaced tasks whose ids no later task will take over."""
+    return _own_call(END_REPLACED, entropy, tenant_id, queue, task_ids)
 
 
 def replacing_ids(task_id: str, follow_ons: Sequence[NewTask]) -> tuple[str, ...]:

@@ -16,6 +16,7 @@ from celery.exceptions import (
 )
 
 from outbox_core.common.checks import is_too_late
+from outbox_core.common.ids import is_built_in
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.limits.lasting import KEY_AFTER_PERMIT
@@ -30,8 +31,8 @@ from outbox_core.engine.model.outcomes import (
 from outbox_core.engine.model.stored_queues import broker_queue, entered_queue
 from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.engine.workflows.chord_writes import ChordKept
-from outbox_core.engine.workflows.chords import check_call
-from outbox_core.engine.workflows.ending import as_late_result, continuing, replacing_ids
+from outbox_core.engine.workflows.chords import check_call, failed_parts
+from outbox_core.engine.workflows.ending import as_late_result, continuing, ending_replaced, replacing_ids
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.collecting import collected
@@ -39,6 +40,7 @@ from outbox_core.tasks.canvas.parts import load_results
 from outbox_core.tasks.canvas.shortening import shorter_message
 from outbox_core.tasks.canvas.signatures import (
     chord_mark,
+    chord_members,
     first_durable,
     held_keys,
     inherit_scheduled_for,
@@ -107,6 +109,7 @@ class FollowOns:
         request = self._task.request
         refuse_held_limit(app, replacement, held_keys({"chord": request.chord, "chain": request.chain}))
         inherit_scheduled_for(app, replacement, self._state.request.get("scheduled_for"))
+        ending = self._ending_dropped(request)
         self._state.is_replacing = True
         try:
             # Ignore rolls back the transaction of a `using` block, so the replacement must not join it.
@@ -119,6 +122,7 @@ class FollowOns:
             self._state.is_replacing = False
             self._state.body_ended = False
             raise
+        self._run.follow_ons += ending
         raise replaced
 
     def capture(self, call: NewTask) -> bool:
@@ -172,6 +176,8 @@ class FollowOns:
         """Call the links, the chain's next step and the chord, instead of the tracer, which would after the commit."""
         request = self._task.request
         in_stored_chord = chord_mark(request.chord) is not None
+        if not self._state.is_settled:
+            self._run.follow_ons += self._ending_dropped(request)
         if not (request.callbacks or request.chain or in_stored_chord):
             return
         if not self._state.is_settled:
@@ -181,6 +187,22 @@ class FollowOns:
         request.chain = None
         if in_stored_chord:
             request.chord = None
+
+    def _ending_dropped(self, request: Any) -> list[NewTask]:
+        """Return the calls that end what waits for the tasks which this one has removed from its request.
+
+        After `self.request.chain = None`, those never run, so a chord or a `step.call` fails as it does after Ignore.
+        """
+        run = self._run
+        if not (run.call.members or run.call.continues) or is_built_in(self._task.name):  # Some hold others' calls.
+            return []
+        options = {"task_id": request.id, "chord": request.chord, "chain": request.chain}
+        remaining = {member for _mark, member, _body in chord_members({"options": options})}
+        dropped = [member for member in run.call.members if member not in remaining]
+        replaced = () if request.chain or request.callbacks or request.chord else run.call.continues
+        where = (run.entropy, run.effect.tenant_id, run.effect.queue)
+        reason = f"task {request.id} has stopped its chain"
+        return [*failed_parts(*where, dropped, reason), *ending_replaced(*where, replaced)]
 
     def _send_links(self, request: Any, result: object, *, in_stored_chord: bool) -> None:
         app = self._task.app

@@ -10,6 +10,7 @@ from celery.exceptions import QueueNotFound
 from kombu.common import Broadcast
 
 from outbox_core.common.ids import is_built_in
+from outbox_core.engine.model.effect import MAP, STARMAP
 from outbox_core.engine.model.stored_queues import is_queue_name
 from outbox_core.errors import InvalidInputError
 
@@ -47,9 +48,10 @@ def routed(task: Any, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[
     route_name = options.pop("route_name", task.name)
     if router.routes or "queue" in options:
         options = router.route(options, route_name, args, kwargs, None if task.outbox_remote else task)
-    queue = options.get("queue")
-    if queue is None or queue.name == default:
-        queue = _bound_queue(task.app, options, default)
+    queue = options.get("queue") or task.app.amqp.router.expand_destination(default)["queue"]
+    is_placed = given.get("queue") and is_built_in(task.name) and task.name not in {MAP, STARMAP}
+    if not is_placed:  # An annotation for all tasks must not move the outbox's own.
+        queue = _bound_queue(task.app, queue, options)
     if isinstance(queue, Broadcast):
         raise SeveralQueuesError(f"queue {queue.name!r:.80} is a broadcast queue; use another")
     if not is_queue_name(queue.name):
@@ -106,22 +108,30 @@ def delivered_queue(app: Any, delivery_info: Mapping[str, Any]) -> str | None:
     return str(queues[0].name)
 
 
-def _bound_queue(app: Any, options: Mapping[str, Any], default_name: str) -> Any:
-    """Return the queue of a call that names none. As in Celery, a direct exchange needs both options to reroute it."""
+def _bound_queue(app: Any, named: Any, options: Mapping[str, Any]) -> Any:
+    """Return the queue to which a call's exchange and routing key lead. `named` is its own queue, or the default one.
+
+    As in Celery, that queue supplies the option that is missing, and a direct exchange needs both to reroute a call.
+    """
     exchange = options.get("exchange")
     exchange = getattr(exchange, "name", exchange)
     key = options.get("routing_key")
-    if not (exchange and key):
-        default = app.amqp.router.expand_destination(default_name)["queue"]
-        if not (exchange or key) or (options.get("exchange_type") or default.exchange.type) == "direct":
-            return default
-        exchange = exchange or default.exchange.name
-        key = key or default.routing_key
-    queues = [queue for queue in list(app.amqp.queues.values()) if _is_bound(queue, exchange, key)]
+    own = named.exchange or app.amqp.default_exchange
+    is_direct = (options.get("exchange_type") or own.type) == "direct"
+    if not (exchange or key) or (is_direct and not (exchange and key)):
+        return named
+    if exchange is None:
+        exchange = own.name or app.amqp.default_exchange.name
+    if not exchange:  # The exchange without a name takes the key for a queue's name.
+        return app.amqp.router.expand_destination(key)["queue"]
+    known = {**app.amqp.queues, named.name: named}
+    queues = [queue for queue in known.values() if _is_bound(queue, exchange, key or "")]
+    if not queues and exchange == own.name and own.type not in {"direct", "topic"}:  # Only the broker knows its rules.
+        return named
     if len(queues) != 1:
         raise SeveralQueuesError(
-            f"exchange {exchange!r:.80} routes {key!r:.80} to {len(queues)} of the queues in task_queues, "
-            "but a durable task needs exactly one; name its queue"
+            f"exchange {exchange!r:.80} routes {key or ''!r:.80} to {len(queues)} of the queues in task_queues, "
+            "but a durable task needs exactly one; bind one queue to that key, or route the call by `queue` alone"
         )
     return queues[0]
 

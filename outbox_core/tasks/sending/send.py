@@ -58,7 +58,7 @@ from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expe
 from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.steps.sent import restored_result
-from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, is_in_memory, outbox_of, remote_task
+from outbox_core.tasks.task import calling_task, context_task, is_durable, is_in_memory, outbox_of, remote_task
 from outbox_core.tasks.waits import NotTakenError
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def extend_sending(app: Any) -> None:
     add_attributes(StepAttribute())
     add_async_methods(RESULT_METHODS, SIGNATURE_METHODS)
     wrap_result_revoke(noting_results)
-    extend_current_task(coroutine_task)
+    extend_current_task(context_task)
     on_finalize(app, partial(register_builtins, app))
 
 

@@ -15,9 +15,11 @@ from outbox_core.common.background import in_background
 from outbox_core.engine.limits.quotas import is_no_rate
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
+from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.notices import OF_ONE_TENANT, STORED
 from outbox_core.tasks.task import is_durable
@@ -42,6 +44,7 @@ def extend_panel() -> None:
     for name in ("revoke", "terminate"):
         wrap_command(_revoke, name)
     wrap_command(_scheduled, "scheduled", "dump_schedule")
+    wrap_command(_query_task, "query_task")
     wrap_command(_rate_limit, "rate_limit")
 
 
@@ -107,6 +110,30 @@ def _scheduled(original: Callable[..., Any], state: Any, **options: Any) -> Any:
         _logger.warning("the scheduled durable tasks could not be listed: %r", error)
         return scheduled
     return [*scheduled, *(_entry(consumer, task) for task in tasks)]
+
+
+def _query_task(original: Callable[..., Any], state: Any, **options: Any) -> Any:
+    """Also describe the stored calls with these ids that wait for their time in this worker's queues."""
+    found = original(state, **options)
+    service = getattr(state.consumer, "outbox_service", None)
+    task_ids = valid_task_ids(one for one in maybe_list(options.get("ids")) or () if one not in found)
+    if service is None or service.outbox.finder is None or not task_ids:
+        return found
+    read = partial(_read_scheduled_by_id, service.outbox, service.pool.duties().queues, task_ids)
+    try:
+        tasks = in_background("remote control", read).result(_REPLY_WAIT_S)
+    except (TimeoutError, OutboxError) as error:
+        _logger.warning("the scheduled durable tasks could not be read: %r", error)
+        return found
+    return {**found, **{task.task_id: ("scheduled", _entry(state.consumer, task)["request"]) for task in tasks}}
+
+
+def _read_scheduled_by_id(outbox: Outbox, queues: Sequence[str], task_ids: Sequence[str]) -> Sequence[StoredEffect]:
+    store = outbox.store
+    now = store.maintenance.estimated_now()
+    tasks = rows_by_id(store, [task.effect_id for task in store.results.tasks(task_ids)])
+    waiting = [task for task in tasks if task.state == State.PENDING and not (task.waits_for or task.is_revoked)]
+    return [task for task in waiting if broker_queue(task.queue) in queues and (task.not_before or EPOCH) > now]
 
 
 def _read_scheduled(outbox: Outbox, queues: Sequence[str]) -> Sequence[StoredEffect]:

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 
 import pytest
+from celery import chord
 from celery.backends.rpc import RPCBackend
 
 from outbox_core import ConfigurationError
@@ -56,3 +57,52 @@ def test_an_awaited_call_declares_its_reply_queue_in_another_thread(app, kit, mo
     asyncio.run(task.adelay())
     assert [thread is threading.current_thread() for thread in threads] == [False]
     assert len(kit.drain_and_run_all()) == 1
+
+
+def with_context(function, *args, **options):
+    return in_thread(copy_context().run, lambda: function(*args, **options))
+
+
+def test_a_thread_with_the_context_has_the_request_and_the_state_of_its_run(app, kit):
+    @app.task(name="export", bind=True)
+    def export(self):
+        with_context(self.update_state, state="HALF")
+        with_context(lambda: self.output.write("line"))
+        return [
+            with_context(lambda: [self.request.id, app.current_task.name]),
+            self.AsyncResult(self.request.id).state,
+            with_context(lambda: self.step.run("count", lambda: 3)),
+            with_context(parent.delay).id,
+        ]
+
+    parent = app.task(name="parent", bind=True)(lambda self: self.request.parent_id)
+    result = export.delay()
+    kit.drain_and_run_all()
+    *seen, child_id = result.get()
+    assert seen == [[result.id, "export"], "HALF", 3]
+    assert app.AsyncResult(child_id).get() == result.id
+    assert [item.value for item in app.outbox.output(result.id)] == ["line"]
+
+
+def test_a_thread_with_the_context_can_retry_suspend_and_replace_its_task(app, kit, echo):
+    @app.task(name="export", bind=True)
+    def export(self):
+        if not self.request.retries:
+            with_context(self.retry, countdown=1)
+        with_context(lambda: self.step.sleep("rest", 5))
+        with_context(self.replace, echo.s(self.request.retries))
+
+    result = (export.s() | echo.s("next")).delay()
+    kit.run_to_the_end()
+    assert result.get() == [[1], "next"]
+
+
+def test_a_thread_with_the_context_can_add_to_a_chord_and_use_the_transaction(app, kit, echo):
+    @app.task(name="export", bind=True, transactional=True)
+    def export(self):
+        with_context(self.add_to_chord, echo.s("added"))
+        return with_context(lambda: self.transaction) is self.transaction
+
+    result = chord([export.s(), echo.s()], echo.s()).delay()
+    kit.run_to_the_end()
+    assert result.get() == [[True, [], ["added"]]]
