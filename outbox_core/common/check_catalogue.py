@@ -218,7 +218,8 @@ class Check(Enum):
         "Code outside the steps runs each time that the task resumes, so the call, event or signal may repeat work.",
         (
             'Make it in a step, as in `self.step.run("mail", mail.delay, 17)`. '
-            'If the step does more than that, put it under `if self.step.patched("mail"):` for the calls under way.'
+            "If that step does more, or is stopped too, "
+            'put it under `if self.step.patched("mail"):` for the calls under way.'
         ),
     )
     STEP_ARGUMENTS_CHANGED = (

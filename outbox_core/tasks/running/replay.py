@@ -45,6 +45,7 @@ class _ReplayedSteps(CheckedStepLog):
     """Stops at the open wait, or at the first `departure` from the path to it. It calls and writes nothing."""
 
     departure = ""
+    _only_sends = False
 
     @property
     def _holds_changes(self) -> bool:
@@ -56,6 +57,7 @@ class _ReplayedSteps(CheckedStepLog):
 
     def _check_step(self, name: str, number: int, kind: StepKind, arguments: Arguments) -> None:
         super()._check_step(name, number, kind, arguments)
+        self._only_sends = self.outside.only_sends((name, number))
         if self.path.is_expected(name, number):
             self._lock.notify_all()
             self._stop(Suspended(Wait("", self.now(), 0)))
@@ -65,7 +67,8 @@ class _ReplayedSteps(CheckedStepLog):
 
     def before_work(self) -> None:
         """End the replay at a step that may precede the wait, because its function must not run."""
-        self._end_branch("a step that is not stored, in a parallel branch")
+        if not self._only_sends:
+            self._end_branch("a step that is not stored, in a parallel branch")
 
     def _leave_to_patched_worker(self) -> None:
         """The code that is checked will replace that worker's."""

@@ -294,17 +294,17 @@ class CheckedStepLog(RetryingStepLog):
 
     # Calls and writes outside steps
 
-    def check_new_call(self, what: str, *, is_repeated: bool) -> None:
+    def check_new_call(self, what: str, digest: str, *, is_repeated: bool) -> None:
         """Hold or fail the task if a call without a record may repeat work, or may come from beyond the open wait.
 
         The call `is_repeated` if an earlier run has made one of its kind at this place.
         """
         check = Check.CALL_OUTSIDE_STEP
-        if self._checks.allows(check, self.task.name) or self.path.has_moved_on:
+        if self._checks.allows(check, self.task.name) or self.path.has_moved_on or self._workflow.changes_accepted:
             return
         with self._lock:
             if is_repeated:
-                self.outside.sent.note_refused(what)
+                self.outside.sent.note_refused(what, digest)
                 self.leave_path(f"{what} outside a step", check)
                 self._fail(check, f"an earlier run made {what} outside a step with other arguments or in a transaction")
             self._pass_sleep_if_over()

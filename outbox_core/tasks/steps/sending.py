@@ -54,7 +54,7 @@ class _Log(Protocol):
 
     def note_handled_timeout(self) -> None: ...
 
-    def check_new_call(self, what: str, *, is_repeated: bool) -> None: ...
+    def check_new_call(self, what: str, digest: str, *, is_repeated: bool) -> None: ...
 
     def leave_path(self, place: str, check: Check = ...) -> None: ...
 
@@ -98,7 +98,7 @@ class OutsideCalls:
         is_in_new_handler = error is not None and not log.step_that_raised(error)
         is_repeated = self.sent.has_other(call.what)
         if (is_repeated or not is_in_new_handler) and not self.sent.has_raised(call.what, digest):
-            log.check_new_call(call.what, is_repeated=is_repeated)
+            log.check_new_call(call.what, digest, is_repeated=is_repeated)
         return self.sent.make(call, digest)
 
     @property
@@ -130,6 +130,10 @@ class OutsideCalls:
         if isinstance(owner, Task | Signature | OutboxBase) and getattr(function, "__name__", "") in _SENDING_METHODS:
             self._sending_steps.add(key)
 
+    def only_sends(self, key: StepKey) -> bool:
+        """Return whether a step's function does nothing but make a call that may be recorded."""
+        return key in self._sending_steps and key in self._moved
+
     def takes_over_call(self, key: StepKey, *, is_sleep_over: bool) -> bool:
         """Note a new step, and return whether it may run before the open wait, in place of a recorded call.
 
@@ -142,11 +146,12 @@ class OutsideCalls:
         return key in self._sending_steps or (is_sleep_over and self.sent.was_refused)
 
     def _send_in_step(self, call: Outgoing[Any], step: StoredStep) -> Any:
-        if step.kind is StepKind.RUN and not call.is_in_transaction():
-            if recorded := self.sent.take_for_step(call.what, digest_of(call), step.label):
-                return call.restore(json.loads(recorded))
-        elif self.sent.was_refused and self.sent.has_other(call.what):  # The step's other writes would be repeated.
-            self._log.check_new_call(call.what, is_repeated=True)
+        digest = digest_of(call)
+        may_skip = step.kind is StepKind.RUN and not call.is_in_transaction()  # A transaction has other writes too.
+        if may_skip and (recorded := self.sent.take_for_step(call.what, digest, step.label)):
+            return call.restore(json.loads(recorded))
+        if self.sent.was_refused and self.sent.has_other(call.what):
+            self._log.check_new_call(call.what, digest, is_repeated=True)
         wait = self._log.path.expected
         if step.key in self._sending_steps and wait and not wait.beside_branches:
             self._log.leave_path(place_of_step(*step.key))

@@ -42,7 +42,7 @@ _ANY_ARGUMENTS = "any"
 _IN_TRANSACTION = "transaction"
 """In place of the hash, for a call that may have been rolled back. No call outside steps matches it."""
 _REFUSED = "refused"
-"""In place of the hash, to say that a run was refused for calling with other arguments."""
+"""In place of the hash, to say that a run was refused for calling with other arguments. The result has their hash."""
 _MOVED = "moved"
 """In place of the hash, to say that a step has taken over a call. The result has that call's hash and the step."""
 _RAISED = "raised"
@@ -129,6 +129,9 @@ class SentCalls:
         """For the label of each step that has taken over calls, the places and hashes of their records."""
         self.was_refused = False
         """Whether a run was refused because a call had other arguments than its record."""
+        self._new_item = ""
+        """The hash of that call, if a loop has made it. Unless it has a fresh argument, it is for a new item."""
+        self._has_new_item = False
         self._section: _Section | None = None
         self._followed: list[tuple[int, _Section]] = []
         """The sections to store, each with the position of the step that has followed it."""
@@ -144,6 +147,7 @@ class SentCalls:
                 place = _Place(after, in_handler == "1", what)
                 if digest == _REFUSED:
                     self.was_refused = True
+                    self._new_item = json.loads(result) if sum(map(len, unmatched.get(place, {}).values())) > 1 else ""
                 elif digest == _MOVED:
                     own_digest, label = json.loads(result)
                     self._moved[label].add((place, own_digest))
@@ -177,7 +181,9 @@ class SentCalls:
         place = self._place(what)
         with self._lock:
             recorded = list(self._unmatched.get(place, ()))
-            if digest not in recorded and recorded and (self.was_refused or _ANY_ARGUMENTS in recorded):
+            self._has_new_item |= digest == self._new_item
+            may_differ = _ANY_ARGUMENTS in recorded or (self.was_refused and not self._has_new_item)
+            if digest not in recorded and recorded and may_differ:
                 digest = recorded[0]
             if result := self._take(place, digest):
                 self._moved[label].clear()
@@ -248,12 +254,12 @@ class SentCalls:
             section.has_assumed = True
         return result
 
-    def note_refused(self, what: str) -> None:
+    def note_refused(self, what: str, digest: str) -> None:
         """Note that a call was not made, because an earlier run has made it with other arguments."""
         place = self._place(what)
         with self._lock:
             if not self.was_refused:
-                self._open_section().add(place, _REFUSED)
+                self._open_section().add(place, _REFUSED, json.dumps(digest))
 
     def _open_section(self) -> _Section:
         self._section = self._section or _Section()

@@ -341,6 +341,7 @@ def test_the_task_does_not_go_on_by_itself_after_a_step_has_handled_another_erro
     kit.run_for("10m")
     assert (service.state, gateway.tries["ship"]) == ("failed", 0)
     assert ("ConnectionError: address" if how == "autoretry" else "handled-step-retried") in service.error
+    assert "handled-step-retried:process" in str(service.row.document)
     assert service.change("retry").failed
     service.change("retry", despite=["refund"])
     assert (service.state, gateway.tries["ship"]) == ("succeeded", 1)

@@ -471,9 +471,32 @@ def test_no_fix_repeats_the_call_of_a_transaction(service, kit, fix, state):
     assert (service.state, service.done.count("mail 0")) == (state, 1)
 
 
-def test_a_release_may_move_a_call_into_a_step(service):
+@pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_the_call_for_a_new_item_does_not_take_the_record_of_another(service, kit, is_in_step):
+    members = ["ann", "bob"]
+    delay = service.flows.value.delay
+
+    def code(send, step):
+        for member in members:
+            send(step, member)
+        step.wait_for("go")
+
+    service.start(partial(code, lambda _step, member: delay(member)))
+    members[:] = ["bob", "cy"]
+    service.signal("go")
+    if is_in_step:
+        service.release(partial(code, lambda step, member: step.run(f"mail:{member}", delay, member)))
+    kit.run_for(100)
+    assert (service.state, service.done) == ("suspended", ["ann", "bob"])
+    service.change("run", accept_changes=True)
+    assert (service.state, service.done) == ("succeeded", ["ann", "bob", "cy"])
+
+
+def test_a_release_may_move_a_call_into_a_step(service, cli):
     service.start(lambda step: (service.flows.value.delay("mail"), step.wait_for("go")))
     service.release(lambda step: (step.run("mail", service.flows.value.delay, "mail"), step.wait_for("go")))
+    assert "not stored" not in cli("tasks", "check", "--yes")
     service.signal("go")
     assert (service.state, service.done) == ("succeeded", ["mail"])
 
