@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from outbox_core.boards.projectors import Projector
 from outbox_core.common.limits import as_duration, duration_text
-from outbox_core.common.user_code import is_async, require_synchronous, signature_of
+from outbox_core.common.user_code import catchable, is_async, require_synchronous, signature_of
 from outbox_core.engine.limits.quotas import Limit, LimitUse
 from outbox_core.engine.model.flow import NO_FLOW, Flow, RetryPolicy
 from outbox_core.errors import ConfigurationError, InvalidInputError
@@ -243,7 +243,7 @@ def load_bots(modules: Iterable[str]) -> None:
             raise ConfigurationError(
                 f"OUTBOX_BOTS: there is no module {module} on the import path (run from its folder, or set PYTHONPATH)"
             ) from error
-        except Exception as error:  # Importing the module runs user code.
+        except catchable() as error:  # Importing the module runs user code.
             summary = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
             raise ConfigurationError(f"OUTBOX_BOTS: {module} does not import: {summary}") from error
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from importlib import import_module
 from types import SimpleNamespace
@@ -111,6 +111,16 @@ def mongo_sessions() -> list[Any]:
     states = [transaction_state(one) for one in connections.all(initialized_only=True) if one.vendor == "mongodb"]
     sessions = [getattr(state, "session", None) for state in states]
     return [session for session in sessions if session and session not in _disregarded.get()]
+
+
+def close_interrupted_connections() -> None:
+    """Close the connections that an exception has left in the middle of a query, so that Django opens new ones."""
+    connections = django_connections()
+    for one in connections.all(initialized_only=True) if connections else ():
+        if one.vendor == "postgresql" and one.connection and not one.in_atomic_block and not one.is_usable():
+            with suppress(one.Database.Error):
+                one.connection.cancel()  # The query could otherwise commit after the code that handles the exception.
+            one.close()
 
 
 def closing_connections(function: Callable[[], _T]) -> _T:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 from outbox_core.common.ids import as_id, is_text
 from outbox_core.common.limits import MAX_JSON_DEPTH
 from outbox_core.common.redaction import redact
-from outbox_core.common.user_code import require_finished
+from outbox_core.common.user_code import catchable, require_finished
 from outbox_core.errors import DefinitiveError, EventTooLargeError, InvalidInputError
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def result_as_json(result: object) -> Any:  # noqa: ANN401 - any JSON value
     """
     try:
         return None if result is None else _convert(result, "result", 0, _describe)
-    except Exception as error:  # Conversion runs the result's own code, such as a serializer or __repr__.
+    except catchable() as error:  # Conversion runs the result's own code, such as a serializer or __repr__.
         if type(error) is DefinitiveError:
             raise
         return f"<{type(result).__name__}>"

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import random
 import secrets
 import signal
+import sys
 import threading
 import time
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
+from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias, TypeVar
 
 from outbox_core.common.process import PerProcess
@@ -31,6 +35,9 @@ _REPEAT_S = 1.0
 
 _DEFER_S = 0.002
 """Retry delay if the current frame cannot be interrupted safely."""
+
+_MAX_DEFER_S = 1.0
+"""Unsafe moments are brief. Code that seems unsafe for this long is waiting, as PyMongo does to find a server."""
 
 _MIN_DELAY_S = 1e-6
 
@@ -82,8 +89,12 @@ class Interrupt:
         """
         return nullcontext()
 
-    def within(self, soft: SoftLimit) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
-        """Like `limit`, for a soft limit inside the block of another. The one that ends first interrupts the code."""
+    def repeating(self, period: timedelta, error: type[Exception]) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
+        """Like `limit`, but raise `error` after each `period`. The limits of enclosing blocks still apply."""
+        return nullcontext()
+
+    def relaying(self, error: type[Exception]) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
+        """Return a context manager that raises the `error` of a pool's time limit again if a finalizer discards it."""
         return nullcontext()
 
 
@@ -121,82 +132,128 @@ class SignalInterrupt(Interrupt):
 
     Works only in the main thread, where prefork workers run tasks. Does nothing in other threads or without
     `setitimer`. It interrupts sleeps, socket waits and Python code, but not C code that never checks for signals. The
-    interrupt is deferred while `may_interrupt` returns False for the current frame.
+    interrupt is briefly deferred while `may_interrupt` returns False for the current frame.
     """
 
     def __init__(self, may_interrupt: Callable[[FrameType | None], bool] = lambda _: True) -> None:
         self._may_interrupt = may_interrupt
 
-    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> _AlarmBlock:
+    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
         """Return a context manager that sets the timer for its block."""
-        return _AlarmBlock(duration, soft, self._may_interrupt)
+        alarms = [_Alarm(soft[1], soft[0].total_seconds(), math.inf, self._may_interrupt)] if soft else []
+        if duration:
+            seconds = duration.total_seconds()
+            alarms.append(_Alarm(BotOverstayedError, seconds, _REPEAT_S, self._may_interrupt, (duration,)))
+        return _AlarmBlock(alarms) if alarms else nullcontext()
 
-    def within(self, soft: SoftLimit) -> AbstractContextManager[None]:
-        """Return a context manager that sets the timer for its block, unless that will ring earlier."""
-        is_later = (
-            hasattr(signal, "getitimer") and 0 < signal.getitimer(signal.ITIMER_REAL)[0] <= soft[0].total_seconds()
-        )
-        return nullcontext() if is_later else self.limit(None, soft)
+    def repeating(self, period: timedelta, error: type[Exception]) -> AbstractContextManager[None]:
+        """Return a context manager that sets the timer for its block, unless the application's will ring earlier."""
+        seconds = period.total_seconds()
+        if _timer.is_foreign_within(seconds):
+            return nullcontext()
+        return _AlarmBlock([_Alarm(error, seconds, seconds, self._may_interrupt)])
+
+    def relaying(self, error: type[Exception]) -> AbstractContextManager[None]:
+        """Return a context manager that uses the timer only after a finalizer has discarded the error."""
+        return _AlarmBlock([_Alarm(error, math.inf, math.inf, self._may_interrupt)])
+
+
+@dataclass(eq=False)
+class _Alarm:
+    """An error that is raised after `first_s`, and then every `period_s`."""
+
+    error: type[BaseException]
+    first_s: float
+    period_s: float
+    may_interrupt: Callable[[FrameType | None], bool]
+    args: tuple[object, ...] = ()
+    due_at: float = math.inf
+
+
+class _Timer:
+    """The process's one timer, which rings for the earliest alarm. Without any, it belongs to the application."""
+
+    def __init__(self) -> None:
+        self.alarms: list[_Alarm] = []
+        self._previous: tuple[Any, float, float] | None = None
+        """While the timer is borrowed: the application's handler, and its timer's due time and interval."""
+
+    def is_foreign_within(self, seconds: float) -> bool:
+        is_foreign = self._previous is None and hasattr(signal, "getitimer")
+        return is_foreign and 0 < signal.getitimer(signal.ITIMER_REAL)[0] <= seconds
+
+    def update(self) -> None:
+        """Set the timer after a change of the alarms."""
+        due_at = min([math.inf, *map(attrgetter("due_at"), self.alarms)])
+        if due_at == math.inf and self._previous is None:
+            return
+        left_s, interval_s = signal.setitimer(signal.ITIMER_REAL, 0)
+        if due_at < math.inf:
+            handler = signal.signal(signal.SIGALRM, self.ring)
+            self._previous = self._previous or (handler, time.monotonic() + (left_s or math.inf), interval_s)
+            left_s = due_at - time.monotonic()
+            signal.setitimer(signal.ITIMER_REAL, left_s if left_s > 0 else _DEFER_S, _REPEAT_S)
+        elif self._previous is not None:
+            (handler, due_at, interval_s), self._previous = self._previous, None
+            # A handler that was set outside of Python cannot be restored.
+            signal.signal(signal.SIGALRM, signal.SIG_DFL if handler is None else handler)
+            if due_at < math.inf:
+                signal.setitimer(signal.ITIMER_REAL, max(due_at - time.monotonic(), _MIN_DELAY_S), interval_s)
+
+    def ring(self, _number: int, frame: FrameType | None) -> None:
+        # Raising while the alarms change could leave the timer running. It rings again after _REPEAT_S.
+        if not self.alarms or (frame is not None and frame.f_code in _OWN_CODE):
+            return
+        alarm = min(self.alarms, key=attrgetter("due_at"))
+        if not alarm.may_interrupt(frame) and time.monotonic() < alarm.due_at + _MAX_DEFER_S:
+            signal.setitimer(signal.ITIMER_REAL, _DEFER_S, _REPEAT_S)
+            return
+        alarm.due_at = time.monotonic() + alarm.period_s
+        self.update()
+        raise alarm.error(*alarm.args)
+
+
+_timer = _Timer()
 
 
 class _AlarmBlock:
-    """Applies a time limit, and restores the previous timer and signal handler on exit."""
+    """Applies alarms to a block in the main thread."""
 
-    def __init__(
-        self, duration: timedelta | None, soft: SoftLimit | None, may_interrupt: Callable[[FrameType | None], bool]
-    ) -> None:
-        self._duration = duration
-        self._soft = soft
-        self._may_interrupt = may_interrupt
+    def __init__(self, alarms: list[_Alarm]) -> None:
+        self._alarms = alarms
         self._usable = hasattr(signal, "setitimer") and threading.current_thread() is threading.main_thread()
-        self._previous_handler: Any = None
-        self._previous_timer = (0.0, 0.0)
-        self._started_at = 0.0
+        self._outer_count = len(_timer.alarms)
+        self._previous_hook = sys.unraisablehook
 
     def __enter__(self) -> None:
         if self._usable:
-            self._started_at = time.monotonic()
-            self._previous_handler = signal.signal(signal.SIGALRM, self._on_timeout)
-            first = self._soft[0] if self._soft else self._duration
-            self._previous_timer = signal.setitimer(
-                signal.ITIMER_REAL, first.total_seconds() if first else 0, _REPEAT_S
-            )
+            sys.unraisablehook = self.on_discarded
+            for alarm in self._alarms:
+                alarm.due_at = time.monotonic() + alarm.first_s
+            _timer.alarms += self._alarms
+            _timer.update()
 
     def __exit__(self, *exc: object) -> None:
-        if not self._usable:
-            return
-        signal.setitimer(signal.ITIMER_REAL, 0.0)
-        self._usable = False
-        # A handler that was set outside of Python cannot be restored.
-        handler = signal.SIG_DFL if self._previous_handler is None else self._previous_handler
-        signal.signal(signal.SIGALRM, handler)
-        remaining, interval = self._previous_timer
-        if remaining:
-            elapsed = time.monotonic() - self._started_at
-            signal.setitimer(signal.ITIMER_REAL, max(remaining - elapsed, _MIN_DELAY_S), interval)
+        if self._usable and set(self._alarms) <= set(_timer.alarms):
+            del _timer.alarms[self._outer_count :]  # Also those of an inner block whose exit was interrupted.
+            _timer.update()
+            if sys.unraisablehook == self.on_discarded:
+                sys.unraisablehook = self._previous_hook
 
-    def _on_timeout(self, _number: int, frame: FrameType | None) -> None:
-        # Raising inside __enter__ or __exit__ would leave the timer running.
-        if frame is not None and frame.f_code in _OWN_CODE:
-            return
-        if not self._may_interrupt(frame):
-            signal.setitimer(signal.ITIMER_REAL, _DEFER_S, _REPEAT_S)
-            return
-        soft = self._soft
-        hard = self._duration
-        if soft is not None:
-            self._soft = None
-            if hard:
-                remaining = max(self._started_at + hard.total_seconds() - time.monotonic(), _DEFER_S)
-                signal.setitimer(signal.ITIMER_REAL, remaining, _REPEAT_S)
-            else:  # The code may catch the error and go on, and the timer of an outer block must then ring.
-                self.__exit__()
-            raise soft[1]
-        if hard is not None:
-            raise BotOverstayedError(hard)
+    def on_discarded(self, unraisable: sys.UnraisableHookArgs) -> None:
+        """Raise an alarm's error again if it has interrupted a finalizer, such as `AsyncResult.__del__`."""
+        for alarm in self._alarms:
+            if alarm.error is unraisable.exc_type and threading.current_thread() is threading.main_thread():
+                alarm.due_at = time.monotonic() + _DEFER_S
+                _timer.update()
+                return
+        self._previous_hook(unraisable)
 
 
-_OWN_CODE = frozenset({_AlarmBlock.__enter__.__code__, _AlarmBlock.__exit__.__code__})
+_OWN_CODE = frozenset(
+    one.__code__
+    for one in (_AlarmBlock.__enter__, _AlarmBlock.__exit__, _AlarmBlock.on_discarded, _Timer.update, _Timer.ring)
+)
 
 
 def retry_transient(clock: Clock, deadline: float, call: Callable[[], _T], *, retry_denied: bool = False) -> _T:

@@ -6,8 +6,9 @@ import inspect
 import signal
 import sys
 import traceback
+from contextlib import suppress
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.errors import BotOverstayedError, DefinitiveError, InvalidInputError, RunCancelledError
 
@@ -92,6 +93,26 @@ def require_finished(result: object, what: str, error: type[DefinitiveError] = D
         result.close()  # The error below replaces Python's "never awaited" warning.
     if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result) or is_lazy_view(result):
         raise error(f"{what} returned a {type(result).__name__} that never ran; {_REMEDY}")
+
+
+def catchable(kind: type[Any] = Exception) -> tuple[type[Exception], ...]:
+    """Return the classes for an `except` clause that catches every error of a kind, but lets a soft time limit pass.
+
+    Celery's SoftTimeLimitExceeded is an ordinary exception that can be raised in any line that a task runs. A handler
+    that caught it would cancel the limit. Python evaluates the clause once the exception has been raised.
+    """
+    return () if _is_time_limit(sys.exception()) else (kind,)
+
+
+class SuppressErrors(suppress):
+    """Like `suppress(Exception)`, but lets a soft time limit pass."""
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        return isinstance(error, Exception) and not _is_time_limit(error)
+
+
+def _is_time_limit(error: BaseException | None) -> bool:
+    return is_loaded_instance(error, "billiard.exceptions", "SoftTimeLimitExceeded")
 
 
 def reraise_shutdown(error: BaseException) -> None:

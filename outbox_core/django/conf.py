@@ -14,6 +14,7 @@ from urllib.parse import quote, urlencode
 from django import conf as django_conf
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from outbox_core.common.user_code import catchable
 from outbox_core.errors import ConfigurationError, UnreachableError
 from outbox_core.settings import PREFIX, Settings, parse_settings
 
@@ -33,7 +34,7 @@ def project_settings() -> Settings | None:
     """Return the settings, or None if the project lacks the app. Raises ConfigurationError."""
     try:
         installed = django_conf.settings.INSTALLED_APPS
-    except Exception as error:  # noqa: BLE001 - user code; a process that needs Django fails by itself
+    except catchable() as error:  # User code; a process that needs Django fails by itself.
         _log.warning("Django's settings do not load (%s: %s); using only the environment", type(error).__name__, error)
         return None
     if _APP_NAMES.isdisjoint(installed):
@@ -54,7 +55,7 @@ def login(alias: str) -> dict[str, object]:
     """Ask the database backend how to connect now. Raises UnreachableError."""
     try:
         parameters = connections.create_connection(alias).get_connection_params()
-    except Exception as error:  # A token service may be down.
+    except catchable() as error:  # A token service may be down.
         raise UnreachableError(
             f"PostgreSQL: Django's database backend gave no login ({type(error).__name__})"
         ) from error

@@ -13,6 +13,7 @@ from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.common.payload import result_as_json
 from outbox_core.common.tags import only_tags, without_tags
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.limits.store.holds import HoldTime, hold_limit
 from outbox_core.engine.model.causes import caused_by, current_cause
 from outbox_core.engine.model.effect import PROJECTION, Origin
@@ -326,7 +327,7 @@ def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscriptio
     must_move = awaits_bots_place(runtime, effect, subscription)
     try:
         wanted = placement_of(runtime, subscription, event, keyed=must_move or not effect.ordering_key)
-    except Exception as error:  # noqa: BLE001 - the key function is user code
+    except catchable() as error:  # The key function is user code.
         failed = failure_from_exception(error)
         return replace(failed, error=f"ordering_key failed: {failed.error}", definitive=True)
     wanted = next_placement(effect, wanted or Placement())
@@ -562,7 +563,7 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
             task = handler.call(effect.tenant_id, task_id, args, launch_arguments(subscription, job.event), headers)
     except RetryLater as error:
         return outcome_from_exception(error)
-    except Exception as error:  # noqa: BLE001 - routers and key functions are user code
+    except catchable() as error:  # Routers and key functions are user code.
         return replace(failure_from_exception(error), definitive=True)
     if effect.rank == BACKFILL_RANK:
         task = replace(task, rank=BACKFILL_RANK)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import duration_text
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, PROJECTION, NewEffect
 from outbox_core.engine.model.flow import LAUNCH_KEYS, MAX_PRIORITY, NO_FLOW, OrderingKey, Placement
 from outbox_core.engine.model.outcomes import bounded, bounded_error_class
@@ -347,7 +348,7 @@ def match_event(
         return _match(store, runtime, event, context, again=again)
     except TransientError:
         raise
-    except Exception as error:  # noqa: BLE001 - one bad event must not crash the drain
+    except catchable() as error:  # One bad event must not crash the drain.
         name = type(error).__name__
         return EventMatches(failure=bounded(f"{name}: {error}"), failure_class=bounded_error_class(name))
 
@@ -377,7 +378,7 @@ def _placed(runtime: Runtime, effect: NewEffect, subscription: Subscription | No
         return effect
     try:
         placement = placement_of(runtime, subscription, event)
-    except Exception:  # noqa: BLE001 - the executor calls the key function again, and dead-letters only this effect
+    except catchable():  # The executor calls the key function again, and dead-letters only this effect.
         placement = placement_of(runtime, subscription, event, keyed=False)
     return replace(effect, placement=placement)
 

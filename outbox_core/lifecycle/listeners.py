@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.background import OutboxThread
 from outbox_core.common.process import PerProcess, new_lock
-from outbox_core.common.user_code import require_callbacks, require_finished, require_synchronous, reraise_shutdown
+from outbox_core.common.user_code import (
+    catchable,
+    require_callbacks,
+    require_finished,
+    require_synchronous,
+    reraise_shutdown,
+)
 from outbox_core.engine.run.running import acting_for
 from outbox_core.feature_runtime import LifecycleListeners
 from outbox_core.lifecycle.observers import forbid_in_observer
@@ -55,7 +61,7 @@ class ProcessListeners(LifecycleListeners):
             try:
                 with acting_for(event.tenant_id):
                     require_finished(listener(event), "the listener")
-            except BaseException as error:  # noqa: BLE001 - listeners are user code
+            except catchable(BaseException) as error:  # Listeners are user code.
                 reraise_shutdown(error)
                 # The change is already committed, so the caller must not fail.
                 _log.exception("tenant %s: a listener failed at event %s", event.tenant_id, event.event_id)
@@ -103,7 +109,7 @@ class BoundedCall:
     def _run(self, argument: object, busy: threading.Lock) -> None:
         try:
             require_finished(self._function(argument), self._what)
-        except BaseException as error:  # noqa: BLE001 - callbacks are user code
+        except catchable(BaseException) as error:  # Callbacks are user code.
             _log.warning("%s failed: %s", self._what, type(error).__name__)
         finally:
             busy.release()

@@ -14,6 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from outbox_core.admin.dead_letters import LetterKind
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.errors import OutboxError
@@ -324,7 +325,7 @@ class Snapshots(Collector):
         """Take a new snapshot, catching errors, and return the seconds until the next refresh."""
         try:
             self.read()
-        except Exception as error:  # noqa: BLE001 - the exporter must survive any failed read
+        except catchable() as error:  # The exporter must survive any failed read.
             if self._up or self._overview is None:
                 expected = isinstance(error, OutboxError)
                 _log.warning(

@@ -7,8 +7,9 @@ import json
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
+from celery.exceptions import SoftTimeLimitExceeded
 from kombu import serialization
-from kombu.exceptions import ContentDisallowed, EncodeError, SerializerNotInstalled
+from kombu.exceptions import ContentDisallowed, DecodeError, EncodeError, SerializerNotInstalled
 from kombu.utils import json as celery_json
 
 from outbox_core.common.ids import is_object_id, split_key
@@ -22,7 +23,7 @@ from outbox_core.tasks.display import EMBEDDED, WITHOUT_CANVAS
 from outbox_core.tasks.internals import has_kombus_json
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from outbox_core.common.limits import Limits
 
@@ -169,7 +170,7 @@ def _with_encoded_body(request: Mapping[str, Any], serializer: str, what: str) -
 def dump_body(body: object, serializer: str, what: str = "") -> tuple[str, str, bytes | str]:
     """Return the content type, encoding and data of a message body. Raises InvalidInputError."""
     try:
-        dumped: tuple[str, str, bytes | str] = serialization.dumps(body, serializer)  # type: ignore[no-untyped-call]
+        dumped: tuple[str, str, bytes | str] = call_serializer(serialization.dumps, body, serializer)
     except SerializerNotInstalled as error:
         raise InvalidInputError(f"{error!s:.200}; register it with kombu, or choose another serializer") from None
     except EncodeError as error:
@@ -177,6 +178,16 @@ def dump_body(body: object, serializer: str, what: str = "") -> tuple[str, str, 
             f"{what or 'its arguments'} cannot be encoded by {serializer} ({error!s:.200})"
         ) from None
     return dumped
+
+
+def call_serializer(function: Callable[..., Any], *args: object, **options: object) -> Any:
+    """Call kombu's `dumps` or `loads`, but let a soft time limit pass, which they would report as invalid data."""
+    try:
+        return function(*args, **options)
+    except (EncodeError, DecodeError) as error:
+        if isinstance(error.__context__, SoftTimeLimitExceeded) and error.args == (error.__context__,):
+            raise error.__context__ from None
+        raise
 
 
 def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
@@ -194,7 +205,7 @@ def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
             raise ContentDisallowed(f"Refusing to deserialize untrusted content of type json ({_JSON})")
         return request
     content_type, encoding, data = request.pop(ENCODED)
-    body = serialization.loads(base64.b64decode(data), content_type, encoding, accept=accepted)  # type: ignore[no-untyped-call]
+    body = call_serializer(serialization.loads, base64.b64decode(data), content_type, encoding, accept=accepted)
     args, kwargs, embedded = body
     if request.pop(WITHOUT_CANVAS, False):
         embedded = {}

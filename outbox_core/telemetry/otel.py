@@ -19,6 +19,7 @@ from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from outbox_core.common.process import PerProcess
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.causes import only_cause
 from outbox_core.engine.model.outcomes import bounded
 from outbox_core.errors import ConfigurationError, RetryLater
@@ -234,7 +235,7 @@ def _suppress_errors(call: Callable[[], _T]) -> _T | None:
     """Call third-party tracing code. If it raises, return None and warn at most hourly per exception type."""
     try:
         return call()
-    except Exception as error:  # noqa: BLE001 - tracers and exporters are third-party code
+    except catchable() as error:  # Tracers and exporters are third-party code.
         kind = type(error).__name__
         if _warning_throttle.is_time(kind, time.monotonic()):
             _log.warning("could not record a span: %s; continuing without it", kind)
@@ -274,7 +275,7 @@ class _OwnProvider:
         try:
             provider = _provider_from_environment()
             return provider, _Flusher(partial(_flush, provider))
-        except Exception as error:  # noqa: BLE001 - exporters may raise anything on invalid settings
+        except catchable() as error:  # Exporters may raise anything on invalid settings.
             detail = bounded(f"{type(error).__name__}: {error}")
             _log.warning("tracing is disabled in this process; check the OTEL_* variables and the exporter: %s", detail)
             return trace.NoOpTracerProvider(), None

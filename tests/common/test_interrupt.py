@@ -312,3 +312,30 @@ def test_a_timeout_between_sending_a_command_and_reading_its_reply_is_deferred(m
             signal.raise_signal(signal.SIGALRM)
     assert signalled == ["pymongo.synchronous.pool"]
     assert numbers.find_one({"_id": 2}) == {"_id": 2}
+
+
+def test_an_inner_limit_repeats_while_an_outer_soft_limit_fires_once(alarms):
+    interrupt = SignalInterrupt()
+    caught = []
+    with interrupt.limit(None, (timedelta(seconds=0.05), KeyError)):  # noqa: SIM117 - the blocks nest
+        with interrupt.repeating(timedelta(seconds=0.1), IndexError):
+            while len(caught) < 3:
+                try:
+                    sleep()
+                except LookupError as error:
+                    caught.append(type(error))
+    assert caught == [KeyError, IndexError, IndexError]
+    assert (signal.getitimer(signal.ITIMER_REAL), alarms) == ((0.0, 0.0), [])
+
+
+def test_a_pools_limit_that_a_finalizer_discards_is_raised_again(alarms):
+    class Interrupted:
+        def __del__(self):
+            raise KeyError
+
+    hook, handler = sys.unraisablehook, signal.getsignal(signal.SIGALRM)
+    with SignalInterrupt().relaying(KeyError):
+        assert signal.getsignal(signal.SIGALRM) is handler
+        with pytest.raises(KeyError):
+            (Interrupted() and None, sleep())
+    assert (sys.unraisablehook, signal.getsignal(signal.SIGALRM), alarms) == (hook, handler, [])

@@ -12,6 +12,7 @@ from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import Primary
 
 from outbox_core.common.limits import BLOCKED_WRITE_TIME
+from outbox_core.common.user_code import catchable
 from outbox_core.common.wait_budget import allowed_wait, reserve_pause
 from outbox_core.engine.mongo.client import DURABLE, database_of
 from outbox_core.engine.mongo.errors import (
@@ -254,7 +255,7 @@ def _reporting_caught_refusal(session: object) -> Iterator[None]:
     with noting_refusals(session) as refusals:
         try:
             yield
-        except Exception as error:
+        except catchable() as error:
             raise_refused_write(session)
             may_conflict = isinstance(error, (*DRIVER_ERRORS, ContentionError, ExceptionGroup))
             if refusals and may_conflict and was_already_aborted(conflict_in(error)):

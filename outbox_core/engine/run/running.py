@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from outbox_core.common.ids import RANDOM_UUID
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.tracebacks import stored_traceback
-from outbox_core.common.user_code import log_failure, reraise_shutdown
+from outbox_core.common.user_code import catchable, log_failure, reraise_shutdown
 from outbox_core.engine.model.causes import RunningWork, current_work
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.outcomes import Failed, PassedOver, Postponed, RunRecord, bounded
@@ -164,7 +164,7 @@ def failure_from_exception(error: BaseException, hidden: Sequence[str] = ()) -> 
 def _safe_str(error: BaseException) -> str:
     try:
         return str(error)
-    except Exception as str_error:  # noqa: BLE001 - __str__ is user code too
+    except catchable() as str_error:  # __str__ is user code too.
         return f"str() of the exception raised {type(str_error).__name__}"
 
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import ALL_TENANTS
-from outbox_core.common.user_code import log_failure, require_finished
+from outbox_core.common.user_code import catchable, log_failure, require_finished
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.running import acting_for
 from outbox_core.events.bots import event_argument
@@ -174,7 +174,7 @@ class Follower:
         try:
             with acting_for(tenant_id or DEFAULT_TENANT):
                 yield
-        except BaseException as error:
+        except catchable(BaseException) as error:
             if _is_interruption(error):
                 raise
             self.on_failure(error)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.admin.remains import MAX_LISTED
 from outbox_core.common.ids import is_built_in, is_event_id, task_key
 from outbox_core.common.payload import stored_ids
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import ACCUMULATE, PUBLISH, NewTask
 from outbox_core.engine.model.hints import hint_queue
@@ -119,7 +120,7 @@ class ResultEraser:
         if target.is_local and target.backend not in self._failed_backends:
             try:
                 self._runtime.tasks.forget_results(target.backend, task_ids)  # type: ignore[attr-defined]
-            except Exception as error:  # noqa: BLE001 - each backend has its own errors
+            except catchable() as error:  # Each backend has its own errors.
                 _log.warning("workers will forget the results, because the backend failed: %s", one_line(repr(error)))
                 self._failed_backends.add(target.backend)
             else:

@@ -11,6 +11,7 @@ from outbox_core.admin.write_refusals import advice_on_workers
 from outbox_core.common.ids import TASKS, join_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError, OutboxError, ScheduleNotFoundError
 from outbox_core.operations.tasks.model import message_arguments_text
@@ -144,7 +145,7 @@ def _describe(store: Store, document: Document, tasks: Mapping[str, StoredEffect
         call = stored_call(definition)
         next_times = _next_times(schedule, now)
         when = str(definition.timing)
-    except Exception as error:  # noqa: BLE001 - a damaged expression can cause any error
+    except catchable() as error:  # A damaged expression can cause any error.
         reason = str(error) if isinstance(error, OutboxError) else "it is damaged"
         return TaskSchedule(**identity, state="broken", note=one_line(f"{reason}; set it again, or remove it"))
     rows = [(one, tasks.get(task_key(definition.tenant, one.task_id))) for one in reversed(schedule.recent)]

@@ -16,7 +16,7 @@ from celery.canvas import group
 
 from outbox_core.common.ids import as_id
 from outbox_core.common.redaction import REDACTED, redact_arguments
-from outbox_core.common.user_code import positional_parameters
+from outbox_core.common.user_code import catchable, positional_parameters
 from outbox_core.engine.model.effect import PUBLISH
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import acting_for, assigned, current_tenant
@@ -86,7 +86,7 @@ def _subscribe(canvas: Canvas) -> None:
         for backend, functions in canvas.subscriptions.items():
             for start in range(0, len(functions), _SUBSCRIPTIONS_PER_DEADLINE):
                 backend.call_with_deadline(partial(_call_each, functions[start : start + _SUBSCRIPTIONS_PER_DEADLINE]))
-    except Exception as error:  # noqa: BLE001 - each backend has its own errors
+    except catchable() as error:  # Each backend has its own errors.
         _logger.warning("the result backend failed, and the tasks are stored regardless: %r", error)
 
 

@@ -17,6 +17,7 @@ from celery.beat import BeatLazyFunc
 
 from outbox_core.common.ids import as_id, join_key, require_id, task_bot_id
 from outbox_core.common.redaction import redact_text
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.effect import DEFAULT_TENANT, NewTask
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.periodic.defining import catch_up_count, scheduled_call, skipped_code, zone_of
@@ -73,7 +74,7 @@ def read_entries(app: Any, *, is_periodic: bool) -> tuple[Entries, dict[str, str
             entry = _entry(app, name, given, stored)
         except InvalidInputError as error:
             reasons[entry_name(app, name)] = str(error)
-        except Exception as error:  # noqa: BLE001 - routers and keys are user code
+        except catchable() as error:  # Routers and keys are user code.
             reasons[entry_name(app, name)] = redact_text(f"{type(error).__name__}: {error}")
         else:
             entries[entry.definition.key] = entry

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.common.ids import task_key
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.terminal import printable
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.hints import hint_tasks
 from outbox_core.engine.model.states import State
@@ -158,7 +159,7 @@ class Firing:
         plans = [plan for one in due if (plan := self._plan(one, now, now - uptime))]
         try:
             self._commit(plans)
-        except Exception as error:  # A damaged call can cause any error.
+        except catchable() as error:  # A damaged call can cause any error.
             if is_outage(error):
                 raise
             keys = [plan.read["_id"] for plan in plans]
@@ -192,7 +193,7 @@ class Firing:
             calls = [call_for(definition, build(), one, now) for one in records if one.task_id]
         except UnreachableError:
             raise
-        except Exception as error:  # noqa: BLE001 - an entry's arguments may be computed by user code
+        except catchable() as error:  # An entry's arguments may be computed by user code.
             self._set_aside(read, now, error)
             return None
         return _Plan(read, replace(schedule, next_at=next_at), records, calls)

@@ -392,7 +392,8 @@ class Attempt:
         if soft and (hard is None or soft <= hard):
             soft_limit = (soft, SoftTimeLimitExceeded)
         try:
-            with self.run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
+            relaying = self.run.runtime.interrupt.relaying(SoftTimeLimitExceeded)
+            with relaying, self.run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
                 if stopped := self._run_body(body):
                     return stopped
                 if self._state.transaction is not None:

@@ -292,7 +292,7 @@ class BatchRun:
         soft = (self._soft, SoftTimeLimitExceeded) if self._soft and self._soft <= (self._hard or self._soft) else None
         limits = (None, None) if run.pool_limits else (self._hard, soft)
         try:
-            with run.limited(*limits):
+            with run.runtime.interrupt.relaying(SoftTimeLimitExceeded), run.limited(*limits):
                 StopCheck(run.runtime.clock, self._hard, self._soft).call(body)
         finally:
             self._ran = (run.job.result.ran, run.job.result.ran_from)

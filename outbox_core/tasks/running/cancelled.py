@@ -14,6 +14,7 @@ from celery.exceptions import TaskRevokedError
 from outbox_core.common.ids import task_key
 from outbox_core.common.system import retry_transient
 from outbox_core.common.tags import read_tags
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.effect import PUBLISH
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES
@@ -98,5 +99,5 @@ def _request(outbox: Any, run: ClaimedTask, handler: Any, task: StoredEffect) ->
         return handler.context(ClaimedTask(outbox.store.tenant, run.runtime, job))
     except TransientError:
         raise
-    except Exception:  # noqa: BLE001 - decoders of registered types are user code
+    except catchable():  # Decoders of registered types are user code.
         return Context(id=task.task_id)

@@ -21,7 +21,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.tags import tag_entries
-from outbox_core.common.user_code import signature_of
+from outbox_core.common.user_code import catchable, signature_of
 from outbox_core.engine.keys.unique import expiry
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.effect import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
@@ -137,7 +137,7 @@ class Handler:
                 return self._through_override(args, kwargs, options)
             except (RetryLater, StrictModeError):
                 raise
-            except Exception as error:  # noqa: BLE001 - it may need a web request
+            except catchable() as error:  # It may need a web request.
                 detail = (
                     f"task {task.name}: its subscription skips its apply_async, which raised {type(error).__name__}"
                 )
@@ -288,7 +288,7 @@ class Handler:
             return {"args": list(newer["args"]), "kwargs": dict(newer["kwargs"])}
         except TransientError:
             raise
-        except Exception:  # noqa: BLE001 - that call's own run reports it
+        except catchable():  # That call's own run reports it.
             return {}
 
     def prepare(self, run: ClaimedTask, *, in_main: bool = False) -> dict[str, Any] | Outcome:
@@ -304,7 +304,7 @@ class Handler:
             is_stamped = in_main and _has_revoked_stamp(request)
         except TransientError:
             raise
-        except Exception as error:  # decoders of registered types are user code
+        except catchable() as error:  # decoders of registered types are user code
             if reason := drop_reason(run.effect, run.now()):
                 return self._drop(Context(id=run.effect.task_id), reason)
             if isinstance(error, MissingChunkError) and run.now() - run.effect.created_at < _CHUNK_WAIT:
@@ -403,7 +403,7 @@ def _load_chord_results(attempt: Attempt, request: dict[str, Any]) -> Failed | N
         request["args"][0] = attempt.load_results(request.pop(RESULTS_OF))
     except TransientError:
         raise
-    except Exception as error:  # noqa: BLE001 - decoders are user code
+    except catchable() as error:  # Decoders are user code.
         return unreadable(error)
     return None
 

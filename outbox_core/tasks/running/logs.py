@@ -15,6 +15,7 @@ from celery.app import trace
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.redaction import may_have_secret, redact_text
+from outbox_core.common.user_code import catchable
 from outbox_core.tasks.current import current_attempt
 
 if TYPE_CHECKING:
@@ -99,7 +100,7 @@ class _CapturingFactory:
 def _message(record: logging.LogRecord) -> str:
     try:
         return record.getMessage()
-    except Exception:  # noqa: BLE001 - the handler reports it, as it would without the outbox
+    except catchable():  # The handler reports it, as it would without the outbox.
         return "(a message that could not be formatted)"
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.effect import SUSPECT_ATTEMPTS
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.stored_queues import broker_queue
@@ -112,7 +113,7 @@ def _keys_of(task: DurableTask, call: StoredEffect) -> CallKeys:
         request = decode_message(call.message, task.app, task.serializer)
     except TransientError:
         raise
-    except Exception:  # noqa: BLE001 - the call's run reports what a decoder raises
+    except catchable():  # The call's run reports what a decoder raises.
         return CallKeys()
     key = None
     try:
@@ -120,7 +121,7 @@ def _keys_of(task: DurableTask, call: StoredEffect) -> CallKeys:
         unique = _unique(task, call, request, key)
     except StrictModeError:
         raise
-    except Exception as error:  # noqa: BLE001 - key functions are user code
+    except catchable() as error:  # Key functions are user code.
         _fail(task, call, f"its key function raised {type(error).__name__}")
         return CallKeys(key)
     return CallKeys(key, unique)
@@ -177,7 +178,7 @@ def report_unmarked(task: DurableTask, run: ClaimedTask, request: Mapping[str, A
     try:
         key = ordering_key(task, args, kwargs, {})
         unique = args and task.outbox_parameters and task.outbox_unique.unique(task.name, args, kwargs, key)
-    except Exception:  # noqa: BLE001 - key functions are user code
+    except catchable():  # Key functions are user code.
         return
     if key or unique:
         detail = f"task {task.name}: a call was stored by an earlier release or version of the task"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict
-from contextlib import suppress
 from contextvars import ContextVar
 from copy import copy
 from functools import partial
@@ -16,6 +15,7 @@ from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
 
 from outbox_core.common.ids import RANDOM_UUID
+from outbox_core.common.user_code import SuppressErrors
 from outbox_core.common.wait_budget import without_budget
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.workers import CODE_FIELDS
@@ -159,7 +159,7 @@ class DurableControl(Control):
         backend = self.app.backend
         if isinstance(backend, OutboxBackend) or not backend.persistent:
             return
-        with suppress(Exception):  # The backend may be down or disabled.
+        with SuppressErrors():  # The backend may be down or disabled.
             for task in waiting:
                 backend.call_with_deadline(partial(backend.mark_as_revoked, task.task_id, DropReason.REVOKED.value))
 

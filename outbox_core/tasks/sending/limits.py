@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.common.user_code import has_refused
+from outbox_core.common.user_code import catchable, has_refused
 from outbox_core.engine.limits.charges import Charge, Key, as_cost
 from outbox_core.engine.limits.quotas import Limit, LimitUse
 from outbox_core.errors import InvalidInputError
@@ -52,7 +52,7 @@ def charge_of(use: LimitUse, args: Sequence[Any], kwargs: Mapping[str, Any]) -> 
         function = f"the {name} function of the limit {use.limit.name!r}"
         try:
             value = given(*args, **kwargs) if callable(given) else given
-        except Exception as error:  # The functions are user code.
+        except catchable() as error:  # The functions are user code.
             if isinstance(error, TypeError) and callable(given) and has_refused(given, args, kwargs, error):
                 raise InvalidInputError(f"{function} must take the same arguments as the task: {error}") from error
             raise InvalidInputError(f"{function} raised {type(error).__name__}") from error

@@ -14,6 +14,7 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import redact_arguments, redact_value
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.tasks.internals import sent_events
@@ -55,7 +56,7 @@ def _publish_sent(task: Any, call: NewTask, event: dict[str, Any], options: Mapp
         with _producer(app, options.get("producer")) as producer:
             dispatcher = _dispatcher(app, producer) if isinstance(producer, BoundedProducer) else sent_events(app)
             dispatcher.publish("task-sent", event, producer, retry=retry, retry_policy=policy)
-    except Exception as error:  # noqa: BLE001 - each transport has its own errors
+    except catchable() as error:  # Each transport has its own errors.
         _logger.warning("task %s[%s]: its task-sent event was dropped: %r", task.name, call.task_id, error)
 
 
@@ -96,7 +97,7 @@ def announce_revoked(app: Any, task_ids: Sequence[str], destination: Any, **how:
             producer.publish(
                 command, exchange=exchange.name, declare=[exchange], serializer=mailbox.serializer, retry=retry
             )
-    except Exception as error:  # noqa: BLE001 - each transport has its own errors
+    except catchable() as error:  # Each transport has its own errors.
         _logger.warning("the cancellation is stored, but `inspect revoked` will not list it: %r", error)
 
 

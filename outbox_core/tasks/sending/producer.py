@@ -10,6 +10,7 @@ from kombu.serialization import dumps
 
 from outbox_core.tasks.internals import is_pooled_producer
 from outbox_core.tasks.sending.broker import broker_of
+from outbox_core.tasks.serialization import call_serializer
 from outbox_core.tasks.waits import NotTakenError
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ class BoundedProducer(Producer):
     def publish(self, body: Any, **options: Any) -> Any:  # type: ignore[override]
         """Publish a message. Raises as `Broker.call` does."""
         if not options.get("content_type"):
-            serialized = dumps(body, options.pop("serializer", None))  # type: ignore[no-untyped-call]
+            serialized = call_serializer(dumps, body, options.pop("serializer", None))
             options["content_type"], options["content_encoding"], body = serialized
         # Kombu's own retries would continue after the deadline, and publish a message that was reported as failed.
         may_retry = options.pop("retry", False)

@@ -13,6 +13,7 @@ from outbox_core.common.checks import checks_of, is_too_late
 from outbox_core.common.ids import task_key
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.tags import TAGS
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.keys.named import Named
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.running import assigned
@@ -54,7 +55,7 @@ def store_received(app: Any, messages: Sequence[Received]) -> list[str]:
         try:
             with assigned(is_too_late, True):
                 calls[position] = _call(app, message)
-        except Exception as error:  # noqa: BLE001 - decoders are user code
+        except catchable() as error:  # Decoders are user code.
             _logger.warning("the message for task %s cannot be stored: %s", message.task_id, redact_text(repr(error)))
             problems[position] = f"storing it raised {type(error).__name__}"
     if not calls:
@@ -114,7 +115,7 @@ def _call(app: Any, message: Received) -> NewTask:
     build = partial(build_call, task, DEFAULT_TENANT, fields["args"], fields["kwargs"], publication=publication)
     try:
         call = build(options)
-    except Exception:  # noqa: BLE001 - a worker calls the key function again, and reports what it raises
+    except catchable():  # A worker calls the key function again, and reports what it raises.
         call = build({**options, "ordering_key": ""}, chosen_id=True)
         may_merge = task.outbox_unique.for_call(options, chosen_id=False) is not None
         call = replace(call, named=Named(may_merge=may_merge))

@@ -10,6 +10,7 @@ from celery.exceptions import QueueNotFound
 from kombu.common import Broadcast
 
 from outbox_core.common.ids import is_built_in
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.effect import MAP, STARMAP
 from outbox_core.engine.model.stored_queues import is_queue_name
 from outbox_core.errors import InvalidInputError
@@ -81,7 +82,7 @@ def expected_route(task: Any, signature: Mapping[str, Any], given: Mapping[str, 
         return routed(task, signature["args"], signature["kwargs"], given)
     except (InvalidInputError, QueueNotFound):
         raise
-    except Exception:  # noqa: BLE001 - routers are user code, and run again for the call itself
+    except catchable():  # Routers are user code, and run again for the call itself.
         return routed(task, (), {}, {**given, "router": own_router(task.app)})
 
 
@@ -92,7 +93,7 @@ def usual_route(task: Any, given: Mapping[str, Any]) -> dict[str, Any]:
     router = amqp.Router(amqp.Queues(list(amqp.queues.values())))
     try:
         return routed(task, object(), object(), {**given, "router": router})  # Any use of these arguments raises.
-    except Exception:  # noqa: BLE001 - a router may need the arguments
+    except catchable():  # A router may need the arguments.
         return {}
 
 

@@ -7,6 +7,7 @@ import pickle
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.django_schemas import SCHEMA_HEADER, have_other_schemas
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.call_messages import ENCODED, read_message
 from outbox_core.engine.model.chunks import chunk_ids, is_large, joined
 from outbox_core.engine.model.states import REPLAY, RERUN
@@ -48,7 +49,7 @@ def has_other_arguments(store: Store, call: NewTask, first_message: str, decode:
         parameters = max((request.get(PARAMETERS, ()) for request in requests), key=len)
         new, first = (_by_name(request, parameters) for request in requests)
         return not _is_same(new, first)
-    except Exception:  # noqa: BLE001 - a chunk may be unreadable, and decoders and comparisons are user code
+    except catchable():  # A chunk may be unreadable, and decoders and comparisons are user code.
         return False
 
 

@@ -18,6 +18,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from outbox_core.common.limits import EVENT_BYTES_CEILING, RUN_TTL
+from outbox_core.common.user_code import catchable
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.model.chunks import Chunk, chunk_ids, is_large, joined, packed, unpacked
 from outbox_core.engine.model.effect import DEFAULT_TENANT, NewTask
@@ -123,7 +124,7 @@ class Relay:
             store_rows(self._store, self._runtime, rows, batch.hold)
         except (ConfigurationError, LockLostError):
             raise
-        except Exception as error:  # A damaged row can cause any error.
+        except catchable() as error:  # A damaged row can cause any error.
             if is_outage(error):
                 self._failures = (0, 0)
                 raise
@@ -151,7 +152,7 @@ class Relay:
             return keys_of(_contents(self._store, [row]))
         except TransientError:
             raise
-        except Exception:  # noqa: BLE001 - a damaged row can cause any error, and is set aside
+        except catchable():  # A damaged row can cause any error, and is set aside.
             return keys_of(())
 
     def _keeps_failing(self, row: SqlRow, error: TransientError) -> bool:
@@ -220,7 +221,7 @@ def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
     """Store the row of a call of `RELAY`. Raises RetryLater, or a DefinitiveError for its dead letter."""
     try:
         store_rows(store, runtime, [row])
-    except Exception as error:  # noqa: BLE001 - a damaged row can cause any error
+    except catchable() as error:  # A damaged row can cause any error.
         if isinstance(error, TransientError) and not _may_be_refusal(error, row):
             raise RetryLater(timedelta(seconds=5), "MongoDB is unavailable") from None
         raise DefinitiveError(

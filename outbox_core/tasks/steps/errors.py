@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.common.redaction import is_secret, without_values
+from outbox_core.common.user_code import SuppressErrors
 from outbox_core.engine.workflows.finality import FINALITY, Finality
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.serialization import encode_message
@@ -172,7 +173,7 @@ class _Encoder:
         return encode_message({"args": [value], "kwargs": {}}, self._serializer, max_bytes)
 
     def _has_secret(self, value: object) -> bool:
-        with suppress(Exception):  # `__repr__` and `__str__` are user code.
+        with SuppressErrors():  # `__repr__` and `__str__` are user code.
             text = f"{value!r} {value} {getattr(value, '__dict__', '')}"
             return without_values(text, self._hidden) != text
         return True
@@ -187,7 +188,7 @@ class _Encoder:
             return self._encode(self._shown(value), 10 * _MAX_PART_BYTES)
 
     def _bounded(self, value: object, depth: int) -> Node:
-        with suppress(Exception):  # Any method of the value is user code.
+        with SuppressErrors():  # Any method of the value is user code.
             node = self._node(value, depth)
             if len(json.dumps(node)) <= _MAX_NODE_BYTES:
                 return node
@@ -212,7 +213,7 @@ class _Encoder:
 
     def _exactly(self, value: object) -> str:
         """Return the encoded value if it is decoded unchanged, and otherwise ""."""
-        with suppress(Exception):  # Encoding and comparing the value run user code.
+        with SuppressErrors():  # Encoding and comparing the value run user code.
             encoded = self._encode(value)
             decoded = decode_value(self._app, self._serializer, encoded)
             if type(decoded) is type(value) and (not isinstance(value, list | dict) or decoded == value):
@@ -221,7 +222,7 @@ class _Encoder:
 
     def _object(self, value: Any, depth: int) -> Node:
         node: Node = {"repr": self._shown(value), "str": self._shown(str(value))}
-        with suppress(Exception):  # `__bool__` is user code.
+        with SuppressErrors():  # `__bool__` is user code.
             node["truth"] = bool(value)
         attributes = {name: self._node(one, depth + 1) for name, one in _readable(value).items()}
         node["attributes"] = {name: one for name, one in attributes.items() if one.keys() != {"repr"}}
@@ -249,7 +250,7 @@ def _readable(value: object) -> dict[str, Any]:
     else:
         found.pop("body", None)
     for name in names:
-        with suppress(Exception):  # A property is user code.
+        with SuppressErrors():  # A property is user code.
             found[name] = getattr(value, name)
     return {name: one for name, one in found.items() if not (name.startswith("_") or is_secret(name) or callable(one))}
 

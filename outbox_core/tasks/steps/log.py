@@ -10,7 +10,11 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from celery.exceptions import SoftTimeLimitExceeded
+
+from outbox_core.common.django_threads import close_interrupted_connections
 from outbox_core.engine.run.branches import RunSuspended
+from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.engine.workflows.steps import MAX_STEPS, StepKind, StoredStep, require_name, require_room
 from outbox_core.errors import InvalidInputError
@@ -341,6 +345,8 @@ class StepLog:
             with assigned(current_step, (self, step)), assigned(current_batch, None), writing:
                 yield
         except Exception as error:
+            if isinstance(error, SoftTimeLimitExceeded) and not in_event_loop():
+                close_interrupted_connections()
             self._note_failure(step, error)
             raise
 

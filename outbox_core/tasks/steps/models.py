@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import BaseModel, TypeAdapter, ValidationError
 from pydantic_core import to_json
 
+from outbox_core.common.user_code import catchable
 from outbox_core.errors import InvalidInputError
 
 _cached_adapter = lru_cache(maxsize=1_000)(TypeAdapter)
@@ -23,7 +24,7 @@ class ResultType:
         try:
             self._adapter: TypeAdapter[Any] = _cached_adapter(kind) if _is_hashable(kind) else TypeAdapter(kind)
             self._adapter.core_schema["type"]  # This raises for a name that pydantic cannot resolve.
-        except Exception:  # noqa: BLE001 - building a schema runs user code
+        except catchable():  # Building a schema runs user code.
             raise InvalidInputError(f"step.using: pydantic cannot validate the result_type {kind!r:.80}") from None
 
     def dump(self, label: str, value: object) -> object:
@@ -35,7 +36,7 @@ class ResultType:
                 with suppress(ValidationError):
                     if _is_same(self._adapter.validate_json(text), valid):
                         return json.loads(text)
-        except Exception as error:  # noqa: BLE001 - validators and serializers are user code
+        except catchable() as error:  # Validators and serializers are user code.
             raise _misfit(label, error) from None
         raise InvalidInputError(
             f"step {label!r}: its result would come back changed from the JSON of its result_type, "
@@ -46,7 +47,7 @@ class ResultType:
         """Return the result that has this JSON form."""
         try:
             return self._adapter.validate_json(to_json(stored))
-        except Exception as error:  # noqa: BLE001 - as above
+        except catchable() as error:  # As above.
             raise _misfit(label, error) from None
 
 

@@ -1,72 +1,128 @@
-"""The option `soft_time_limit` of a step, which limits one attempt."""
+"""The option `soft_time_limit` of a step, which limits one attempt.
+
+The function is interrupted at the limit, and again after each further period, because a library may catch the
+interruption and go on. Any error that it raises after the limit becomes SoftTimeLimitExceeded. A value that it returns
+late is kept, because its effect has happened, unless `is_cancelled` has told it to stop.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import sys
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from celery.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import SoftTimeLimitExceeded, TaskPredicate
 
-from outbox_core.common.user_code import is_async
+from outbox_core.common.user_code import is_async, reraise_shutdown
 from outbox_core.engine.model.cancellation import StopCheck, current_check
 from outbox_core.engine.run.running import assigned
+from outbox_core.errors import RetryLater
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
     from contextlib import AbstractContextManager
 
     from outbox_core.feature_runtime import Runtime
 
 
+class StepTimeLimitExceeded(SoftTimeLimitExceeded, KeyboardInterrupt):
+    """Interrupts a step's function. The step itself raises a plain SoftTimeLimitExceeded.
+
+    Libraries expect only KeyboardInterrupt in the middle of a call. For it, psycopg cancels its query and keeps the
+    connection usable, whereas after any other exception the query goes on and the connection stays busy.
+    """
+
+
 def with_time_limit(function: Callable[..., Any], seconds: float, runtime: Runtime) -> Callable[..., Any]:
     """Wrap a function so that it raises SoftTimeLimitExceeded. In a thread, it must check `is_cancelled` for that."""
 
-    async def await_result(awaitable: Awaitable[Any]) -> Any:
-        timeout = asyncio.timeout(seconds)
-        try:
-            async with timeout:
-                return await awaitable
-        except TimeoutError as error:
-            if timeout.expired():
-                raise SoftTimeLimitExceeded from error.__cause__
-            raise
+    async def await_result(check: _StepCheck, start: Callable[[], Awaitable[Any]]) -> Any:
+        with check.applied(), _cancelling(check.soft_left_s, seconds):
+            return await start()
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
-        return await await_result(function(*args, **kwargs))
+        return await await_result(_StepCheck(runtime, seconds), lambda: function(*args, **kwargs))
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        of_run = current_check.get() or StopCheck(runtime.clock)
-        check = _StepCheck(runtime, seconds, of_run)
-        with assigned(current_check, check), _interrupting(runtime, seconds, of_run):
+        check = _StepCheck(runtime, seconds)
+        with check.applied(), _interrupting(runtime, seconds, check.of_run):
             value = function(*args, **kwargs)
-        if check.has_seen_limit:  # It was told to stop, so its result may be incomplete.
-            raise SoftTimeLimitExceeded
-        return await_result(value) if inspect.isawaitable(value) else value
+        return await_result(check, lambda: value) if inspect.isawaitable(value) else value
 
     return call_async if is_async(function) else call
 
 
+@contextmanager
+def _cancelling(first_s: float, period_s: float) -> Iterator[None]:
+    """Like `asyncio.timeout`, but cancel the block again after each period, and raise SoftTimeLimitExceeded."""
+    task: Any = asyncio.current_task()
+    earlier = task.cancelling()
+    own = 0
+    timer: asyncio.TimerHandle
+
+    def cancel() -> None:
+        nonlocal own, timer
+        own += 1
+        task.cancel()
+        timer = task.get_loop().call_later(period_s, cancel)
+
+    timer = task.get_loop().call_later(first_s, cancel)
+    try:
+        yield
+    except asyncio.CancelledError as error:
+        if own and task.cancelling() <= earlier + own:  # Nothing else has cancelled the task.
+            raise SoftTimeLimitExceeded from error
+        raise
+    finally:
+        timer.cancel()
+        for _ in range(own):
+            task.uncancel()
+
+
 def _interrupting(runtime: Runtime, seconds: float, of_run: StopCheck) -> AbstractContextManager[object]:
     monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and monkey.is_module_patched("threading"):
-        left_s = of_run.soft_left_s  # Celery's gevent pool does not enforce the task's soft limit.
-        first_s = left_s if 0 < left_s < seconds else seconds
-        timeout: AbstractContextManager[object] = sys.modules["gevent"].Timeout(first_s, SoftTimeLimitExceeded)
-        return timeout
-    return runtime.interrupt.within((timedelta(seconds=seconds), SoftTimeLimitExceeded))
+    if monkey is None or not monkey.is_module_patched("threading"):
+        return runtime.interrupt.repeating(timedelta(seconds=seconds), StepTimeLimitExceeded)
+    gevent = sys.modules["gevent"]
+    timers = ExitStack()
+    timer = timers.enter_context(gevent.get_hub().loop.timer(seconds, seconds))
+    timers.callback(timer.stop)
+    timer.start(gevent.getcurrent().throw, StepTimeLimitExceeded, update=True)
+    if 0 < (left_s := of_run.soft_left_s) < math.inf:  # Celery's gevent pool does not enforce the task's soft limit.
+        timers.enter_context(gevent.Timeout(left_s, StepTimeLimitExceeded))
+    return timers
 
 
 class _StepCheck(StopCheck):
     """Answers `is_cancelled` for the run, and for the step's limit."""
 
-    def __init__(self, runtime: Runtime, seconds: float, of_run: StopCheck) -> None:
+    def __init__(self, runtime: Runtime, seconds: float) -> None:
         super().__init__(runtime.clock, soft=timedelta(seconds=seconds))
-        self._of_run = of_run
-        self.has_seen_limit = False
+        self.of_run = current_check.get() or StopCheck(runtime.clock)
+        self._has_seen_limit = False
 
     def is_cancelled(self) -> bool:
-        self.has_seen_limit = min(self.soft_left_s, self._of_run.soft_left_s) <= 0
-        return self._of_run.is_cancelled() or self.has_seen_limit
+        self._has_seen_limit = min(self.soft_left_s, self.of_run.soft_left_s) <= 0
+        return self.of_run.is_cancelled() or self._has_seen_limit
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Answer for the block and its threads, and raise SoftTimeLimitExceeded if the limit has ended it."""
+        try:
+            with assigned(current_check, self):
+                yield
+        except StepTimeLimitExceeded as error:
+            raise SoftTimeLimitExceeded().with_traceback(error.__traceback__) from None
+        except (SoftTimeLimitExceeded, TaskPredicate, RetryLater):  # The last two are requests, and not errors.
+            raise
+        except (Exception, SystemExit) as error:  # A command may exit because of a KeyboardInterrupt.
+            reraise_shutdown(error)
+            if self.soft_left_s <= 0 or self._has_seen_limit:
+                raise SoftTimeLimitExceeded from error
+            raise
+        if self._has_seen_limit:  # It was told to stop, so its result may be incomplete.
+            raise SoftTimeLimitExceeded

@@ -7,7 +7,7 @@ import json
 import logging
 import os
 import secrets
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from importlib import import_module
 from operator import call
@@ -20,6 +20,7 @@ from celery.utils.imports import symbol_by_name
 
 from outbox_core.common.background import in_background
 from outbox_core.common.library_errors import explaining_missing_names
+from outbox_core.common.user_code import SuppressErrors, catchable
 from outbox_core.engine.model.hints import NoHints
 from outbox_core.errors import ConfigurationError, OutboxError, StrictModeError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
@@ -281,7 +282,7 @@ class Installation:
             # Celery publishes the question through the app's pool of connections, which has no timeouts.
             asked = in_background("asking the workers", partial(consumed_queues, self.app))
             consumed = asked.result(timeout_s or self.settings.limits.op_timeout.total_seconds() + _REPLIES_S)
-        except Exception as error:  # Each transport has its own errors.
+        except catchable() as error:  # Each transport has its own errors.
             raise UnreachableError(f"the broker cannot be reached: {type(error).__name__}: {error}") from error
         if consumed is None:
             return None
@@ -305,7 +306,7 @@ class Installation:
 
         from outbox_core.common.libraries import library_problem
 
-        with suppress(Exception):  # Celery reports a wrong URL or a missing package when it connects.
+        with SuppressErrors():  # Celery reports a wrong URL or a missing package when it connects.
             self.app.connection_for_read().get_transport_cls()
             by_url(self.app.backend_cls or self.app.conf.result_backend, self.app.loader)
         return library_problem()

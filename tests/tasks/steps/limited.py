@@ -19,6 +19,11 @@ def hang(task, request, *, looks):
     return "incomplete"
 
 
+class SlowFinalizer:
+    def __del__(self):
+        time.sleep(600)
+
+
 def register(app):
     install(app)
     options = {"bind": True, "shared": False}
@@ -53,6 +58,10 @@ def register(app):
             return self.step.using(soft_time_limit=0.5, **RETRIED_ONCE).transaction("hang", body)
         return "timed out"
 
+    register_late_tasks(app, options)
+
+
+def register_late_tasks(app, options):
     @app.task(name="late", **options)
     def late(self):
         return self.step.using(soft_time_limit=0.1).run("sleep", lambda: time.sleep(0.5) or "late")
@@ -60,11 +69,29 @@ def register(app):
     @app.task(name="obstinate", **options)
     def obstinate(self):
         def work():
-            with suppress(SoftTimeLimitExceeded):
-                hang(self, self.request, looks=False)
-            hang(self, self.request, looks=False)
+            while True:
+                with suppress(SoftTimeLimitExceeded):
+                    time.sleep(600)
 
         self.step.using(soft_time_limit=0.3).run("work", work)
+
+    @app.task(name="swallowing", **options)
+    def swallowing(self):
+        def work():
+            for _ in range(3):
+                with suppress(SoftTimeLimitExceeded):
+                    time.sleep(600)
+            return "late"
+
+        return self.step.using(soft_time_limit=0.2).run("work", work)
+
+    @app.task(name="finalizing", **options)
+    def finalizing(_self):
+        with suppress(SoftTimeLimitExceeded):
+            SlowFinalizer()
+            time.sleep(600)
+        time.sleep(1.5)  # A task's own limit fires once.
+        return "timed out"
 
 
 def prepared(shop):

@@ -30,6 +30,10 @@ def test_the_limit_ends_one_attempt(deploy, pool):
     else:
         with pytest.raises(TimeLimitExceeded):
             shop.obstinate.apply_async(time_limit=2).get(60)
+        assert shop.swallowing.delay().get(30) == "late"
+
+    if pool in {"prefork", "solo"}:
+        assert shop.finalizing.apply_async(soft_time_limit=1).get(30) == "timed out"
 
     if pool != "solo":  # It cannot be interrupted.
         result = shop.limited.delay(600, looks)
