@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
+    from outbox_core.tasks.canvas.unreached import UnreachedStore
     from outbox_core.tasks.data import TaskData
     from outbox_core.tasks.output.flushing import Flusher
     from outbox_core.tasks.output.model import OutputStore
@@ -148,6 +149,10 @@ class Store(EngineStore, Protocol):
     @property
     def results(self) -> ResultStore:
         """The storage of the result backend."""
+
+    @property
+    def unreached(self) -> UnreachedStore:
+        """The tasks that canvases will call later, and their revocations."""
 
     @property
     def schedules(self) -> ScheduleStore:

@@ -216,6 +216,8 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
             task_id = detail.task.task_id
             tenant = detail.task.tenant_id
         workflow = outbox.workflow(task_id, tenant)
+        if workflow and detail and detail.explanation.row is None:  # It is not stored, and the workflow shows why.
+            detail = None
         workers = outbox.store.workers.all()
         default_queue = outbox.default_queue()
         if detail is None and workflow is None:

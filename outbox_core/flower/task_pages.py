@@ -302,6 +302,8 @@ class TaskDetailPage(_TaskViewPage):
                 hint = unknown_task_hint(self.count("relay", self.outbox.relay_backlog))
                 raise EffectNotFoundError(f"{error}{hint}") from None
             detail = None
+        if workflow and detail and detail.explanation.row is None:  # It is not stored, and the workflow shows why.
+            detail = None
         self.read_workers()
         nodes = workflow.nodes if workflow else ()
         states = {state for node in nodes for state in (node.state, *node.counts)}

@@ -10,6 +10,7 @@ from contextlib import (
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
+from weakref import ref
 
 from outbox_core.base import OutboxBase
 from outbox_core.common.ids import as_id
@@ -26,11 +27,11 @@ from outbox_core.events.transaction import store_events
 from outbox_core.tasks import framework
 from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_for_caller, valid_task_ids
 from outbox_core.tasks.sending.block import TaskBlock, current_batch
-from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
+from outbox_core.tasks.sending.joining import check_outside_transactions, is_in_transaction, transaction_of
 from outbox_core.tasks.sending.older_workers import check_tagged_calls
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.storing import enqueue_tasks
-from outbox_core.tasks.sending.uncommitted import note_uncommitted
+from outbox_core.tasks.sending.uncommitted import MadeCall, note_uncommitted, recent_calls
 from outbox_core.tasks.sending.unwritten import note_calls
 from outbox_core.tasks.sql.event_rows import text_of_events
 from outbox_core.tasks.sql.merged import followed
@@ -49,6 +50,9 @@ if TYPE_CHECKING:
     from outbox_core.common.ids import Id
     from outbox_core.engine.model.effect import Revoked
     from outbox_core.tasks.sending.block import Work
+
+_OPEN_STATUSES = (1, 2)
+"""libpq's values for a connection that is running a statement, or is idle in a transaction."""
 
 
 class TaskMethods(OutboxBase):
@@ -138,10 +142,14 @@ class TaskMethods(OutboxBase):
     def _store_tasks(self, tasks: Sequence[NewTask], within: object) -> frozenset[str] | None:
         if self._stored_in_sql(within, partial(encode_calls, tasks)):
             if within is not None:
-                note_uncommitted(tasks, self._uncommitted_check(within, tasks))
+                check = self._uncommitted_check(within, tasks)
+                note_uncommitted(tasks, check, is_open=_while_in_transaction(within, check))
+            else:
+                recent_calls().extend(map(MadeCall.of, tasks))
             return None
         texts = self._texts_of_earlier_rows(tasks) if within is None else ()
         if texts and self._stored_behind_rows(texts, partial(encode_calls, tasks)):
+            recent_calls().extend(map(MadeCall.of, tasks))
             return None
         if within is not None and any(task.unique for task in tasks) and self._has_relay:
             tasks = list(map(_staged_if_unique, tasks))
@@ -214,6 +222,23 @@ class TaskMethods(OutboxBase):
     async def arevoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:
         """Like `revoke`, without blocking the event loop."""
         return await self._in_thread(lambda _: self.revoke(*task_ids, tenant=tenant, terminate=terminate), None)
+
+
+def _while_in_transaction(session: object, check: Callable[[], bool]) -> Callable[[], bool]:
+    """Limit a check to the time in which the caller is in a SQL session's transaction. It keeps no session alive."""
+    try:
+        known = ref(session)
+    except TypeError:
+        return lambda: is_in_transaction() and check()
+
+    def is_open() -> bool:
+        session = known()
+        if callable(in_transaction := getattr(session, "in_transaction", None)):  # SQLAlchemy.
+            return bool(in_transaction()) and check()
+        status = getattr(getattr(session, "info", None), "transaction_status", None)  # Both versions of psycopg.
+        return (is_in_transaction() if status is None else status in _OPEN_STATUSES) and check()
+
+    return is_open
 
 
 def _require_ids(task_ids: Sequence[Id]) -> Sequence[Id]:

@@ -92,6 +92,7 @@ from outbox_core.tasks.canvas.plans import listed
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.canvas.shortening import shorter_body
 from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, task_of, walk
+from outbox_core.tasks.canvas.unreached import still_to_come
 from outbox_core.tasks.current import current_attempt, current_inline_call
 from outbox_core.tasks.display import parameters_of
 from outbox_core.tasks.headers import context_headers
@@ -129,6 +130,7 @@ _logger = logging.getLogger("outbox.run")
 _PUBLISH_ERRORS = (OperationalError, OSError, TransientError)
 _FIRST_CHECK_S = 0.1
 _LONGEST_CHECK_S = 10.0
+_LONGEST_SIGNAL_GAP_S = 300.0
 _LASTING_FAILURE = timedelta(minutes=1)
 
 
@@ -449,12 +451,18 @@ def _forget_results(self: _OwnTask, backend: str, *task_ids: str) -> None:
 
 
 def _deliver(self: _OwnTask, task_id: str, *fields: str) -> None:
-    """Pass a signal to its task, now that the transaction that sent it has committed."""
+    """Pass a signal to its task, once the signal's transaction has committed and the task has been called."""
     run = self.attempt.run
     signal = Signal(*fields)
+    store = self.app.outbox.store
     is_delivered = deliver_signal(run.store, run.runtime.checks, task_id, signal)
-    if not is_delivered and (merged := followed(self.app.outbox.store.results, task_id, run.effect.tenant_id)):
+    if not is_delivered and (merged := followed(store.results, task_id, run.effect.tenant_id)):
         is_delivered = deliver_signal(run.store, run.runtime.checks, merged.task_id, signal)
+    elif not is_delivered:
+        if run.store.effects.recipient(task_id) is None and still_to_come(store, [task_id]):
+            waited_s = (run.now() - run.effect.created_at).total_seconds()
+            raise self.retry(countdown=min(max(waited_s / 10, 1.0), _LONGEST_SIGNAL_GAP_S))
+        is_delivered = deliver_signal(run.store, run.runtime.checks, task_id, signal)  # It may just have been called.
     if is_delivered:
         run.announce(run.effect.queue)
     else:

@@ -97,6 +97,9 @@ class CurrentAttempt(Protocol):
     def is_ending(self) -> bool: ...
 
     @property
+    def is_settled(self) -> bool: ...
+
+    @property
     def is_replacing(self) -> bool: ...
 
     @property

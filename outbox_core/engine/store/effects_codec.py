@@ -43,6 +43,11 @@ if TYPE_CHECKING:
 EFFECTS = "trigger_effects"
 RUNS = "runs"
 REVOCATIONS = "revocations"
+LASTING = "|lasting"
+"""Ends the id of a revocation's lasting copy, whose time is `revoked_at`.
+
+Its `at` is the Unix time of its next review. The TTL index finds it by that number, but deletes only for a date.
+"""
 
 _ALWAYS = datetime.max.replace(tzinfo=UTC)
 
@@ -272,8 +277,18 @@ def _cause_fields(task: NewTask) -> dict[str, Any]:
 
 def revocation_times(documents: Iterable[Mapping[str, Any]]) -> dict[str, datetime]:
     """Return the time of each stored revocation, by key. A damaged time makes a revocation apply to every call."""
-    standing = [one for one in documents if one.get("at") != EPOCH]
-    return {one["_id"]: one["at"] if isinstance(one.get("at"), datetime) else _ALWAYS for one in standing}
+    times: dict[str, datetime] = {}
+    for one in documents:
+        if one.get("at") != EPOCH:
+            key = str(one["_id"]).removesuffix(LASTING)
+            at = one.get("revoked_at", one.get("at"))
+            times[key] = max(at if isinstance(at, datetime) else _ALWAYS, times.get(key, EPOCH))
+    return times
+
+
+def revocations_filter(keys: Iterable[str]) -> dict[str, Any]:
+    """Return a filter for the revocations with these keys, and for their lasting copies."""
+    return {"_id": {"$in": [one for key in keys for one in (key, key + LASTING)]}}
 
 
 def call_fields(task: NewTask) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from outbox_core.common.ids import ALL_TENANTS, split_key, task_key
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.locks import can_upsert
 from outbox_core.engine.store.base import EffectCollections
-from outbox_core.engine.store.effects_codec import REVOCATIONS, revocation_times
+from outbox_core.engine.store.effects_codec import REVOCATIONS, revocation_times, revocations_filter
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -29,7 +29,7 @@ class Revocations(EffectCollections):
         own = [effect_id for effect_id in effect_ids if split_key(effect_id)[0] in tenants]
         keys = {effect_id: (effect_id, task_key(ALL_TENANTS, split_key(effect_id)[-1])) for effect_id in own}
         wanted = [key for pair in keys.values() for key in pair]
-        found = self._find(REVOCATIONS, {"_id": {"$in": wanted}}, hint=BY_ID, batch_size=len(wanted) + 1)
+        found = self._find(REVOCATIONS, revocations_filter(wanted), hint=BY_ID, batch_size=2 * len(wanted) + 1)
         stored = revocation_times(found)
         times = {effect_id: [stored[key] for key in pair if key in stored] for effect_id, pair in keys.items()}
         return {effect_id: max(applying) for effect_id, applying in times.items() if applying}

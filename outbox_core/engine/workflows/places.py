@@ -7,6 +7,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+NEAREST = 10
+"""A chain's first call lists all later ids. The others repeat this many, and the last, in case that one expires."""
+
 
 class Place(NamedTuple):
     """The ids that link a call or chord to the rest of its workflow, from which operators' views are built."""

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.workflow import WorkflowView
     from outbox_core.operations.tasks.workflow.listing import WorkflowPage
     from outbox_core.tasks.states import TaskState
+    from outbox_core.tasks.unstored import Unstored
 
 _T = TypeVar("_T")
 
@@ -168,21 +169,24 @@ class TaskOperatorMethods(OperatorMethods):
     def task(self, task_id: Id, tenant: Id | None = None) -> TaskDetail:
         """Describe a task and why it has not run, given its task id or its `effect_id`.
 
-        A call that has committed in PostgreSQL, and that no worker has relayed yet, is `waiting`.
-        Raises EffectNotFoundError if it is not stored, and InvalidInputError if several tenants have the id.
+        A call is also `waiting` while it is in your open transaction, in PostgreSQL, or later in a canvas.
+        Raises EffectNotFoundError if it is unknown, and InvalidInputError if several tenants have the id.
         """
         return _search(self._task, task_id, self._tenant_id(tenant))
 
     def _task(self, task_id: Id, tenant_id: str | None) -> TaskDetail:
         from outbox_core.operations.tasks.detail import task_detail
-        from outbox_core.operations.tasks.unrelayed import unrelayed_detail
+        from outbox_core.operations.tasks.unrelayed import unstored_detail
+        from outbox_core.tasks.unstored import store_batched
 
         read = partial(task_detail, self.store, self.runtime.limits, task_id, tenant_id, self.runtime.declared_quotas())
+        store_batched(as_id(task_id))
         with suppress(EffectNotFoundError):
             return read()
-        if waiting := self._unrelayed(task_id, tenant_id):
-            return unrelayed_detail(self.store, self._sql_calls, *waiting)
-        return read()  # It may have been relayed since the first read.
+        if found := self._unstored(task_id, tenant_id):
+            calls = self._sql_calls if self._has_sql_calls else None
+            return unstored_detail(self.store, self.runtime.limits, calls, split_key(as_id(task_id))[-1], found)
+        return read()  # It may have been stored since the first read.
 
     def progress(self, task_id: Id, tenant: Id | None = None) -> TaskProgress:
         """Return a task's state and progress. It raises as `task` does.
@@ -193,42 +197,44 @@ class TaskOperatorMethods(OperatorMethods):
 
     def _progress(self, task_id: Id, tenant_id: str | None) -> TaskProgress:
         from outbox_core.operations.tasks.progress import TaskProgress, task_progress
-        from outbox_core.tasks.states import TaskState
+        from outbox_core.operations.tasks.unrelayed import state_of
+        from outbox_core.tasks.unstored import store_batched
 
         read = partial(task_progress, self.store, as_id(task_id), tenant_id)
+        store_batched(as_id(task_id))
         with suppress(EffectNotFoundError):
             return read()
-        if self._unrelayed(task_id, tenant_id):
-            return TaskProgress(TaskState.WAITING)
-        return read()  # It may have been relayed since the first read.
+        if found := self._unstored(task_id, tenant_id):
+            return TaskProgress(state_of(found))
+        return read()  # It may have been stored since the first read.
 
     async def aprogress(self, task_id: Id, tenant: Id | None = None) -> TaskProgress:
         """Like `progress`, without blocking the event loop."""
         return await self._in_thread(lambda _: self.progress(task_id, tenant), None)
 
-    def _unrelayed(self, any_id: Id, tenant_id: str | None) -> tuple[str, str | None] | None:
-        """Return the task id and tenant of a call that waits in PostgreSQL, or None if none is known to."""
-        from outbox_core.tasks.sql.rows import text_of_call
+    def _unstored(self, any_id: Id, tenant_id: str | None) -> Unstored | None:
+        """Return the call with a task id or effect id that is on its way to MongoDB, if one is known."""
+        from outbox_core.tasks.unstored import find_unstored
 
         task_id = as_id(any_id)
         match split_key(task_id):
             case [owner, kind, own_id] if kind == TASKS and tenant_id in {None, owner}:
                 task_id = own_id
                 tenant_id = owner
-        return (task_id, tenant_id) if self._rows_wait([text_of_call(task_id, tenant_id)]) else None
+        return find_unstored(self.store, self._rows_wait, task_id, tenant_id) if is_event_id(task_id) else None
 
     def _effect_id(self, task_id: Id, tenant_id: str | None) -> str:
         from outbox_core.operations.tasks.lookup import find_task
+        from outbox_core.tasks.unstored import store_batched
 
-        try:
+        store_batched(as_id(task_id))
+        with suppress(EffectNotFoundError):
             return find_task(self.store, as_id(task_id), tenant_id).effect_id
-        except EffectNotFoundError:
-            if not self._unrelayed(task_id, tenant_id):
-                raise
-        raise EffectNotFoundError(
-            f"task {task_id} is waiting in PostgreSQL, and cannot be listed or changed until a worker has relayed it; "
-            "`revoke` keeps it from running"
-        )
+        if found := self._unstored(task_id, tenant_id):
+            raise EffectNotFoundError(
+                f"task {task_id} is {found.waits}, and cannot be listed or changed; `revoke` keeps it from running"
+            )
+        return find_task(self.store, as_id(task_id), tenant_id).effect_id
 
     def workflow(self, any_id: Id, tenant: Id | None = None) -> WorkflowView | None:
         """Return the chain, group, chord or calling task that an id belongs to, or None if it is in none.
@@ -238,8 +244,10 @@ class TaskOperatorMethods(OperatorMethods):
         Raises InvalidInputError if several tenants have the id.
         """
         from outbox_core.operations.tasks.workflow import view_workflow
+        from outbox_core.tasks.unstored import store_batched
 
         wanted = as_id(any_id)
+        store_batched(wanted)
         tenant_id = self._tenant_id(tenant)
         for searched in tenants_to_search(wanted, tenant_id) if is_event_id(wanted) else ():
             if view := view_workflow(self.store, self.runtime.limits, wanted, searched):

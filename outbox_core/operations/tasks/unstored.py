@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.ids import task_key
 from outbox_core.common.tags import traced_entries
-from outbox_core.engine.model.chunks import joined, listed_chunks
 from outbox_core.engine.model.effect import STORE_CALLS, TASK
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
@@ -19,7 +16,7 @@ from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.narrowing import first_tasks
 from outbox_core.operations.tasks.selecting import unfinished_pages
-from outbox_core.tasks.canvas.batches import held_calls
+from outbox_core.tasks.canvas.unreached import members_held_by
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
 
@@ -30,7 +27,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.operations.tasks.reading import TaskReader
-    from outbox_core.store import Store
 
 _MAX_HOLDERS = 100
 _FIRST_STATES = frozenset({TaskState.WAITING, TaskState.SCHEDULED, TaskState.PAUSED})
@@ -52,7 +48,7 @@ def unstored_members(reader: TaskReader, scan: TaskScan, as_of: datetime) -> Set
     holders = with_retries(reader.runtime, partial(first_tasks, reader.store.search, of_holders, _MAX_HOLDERS + 1))
     report = SettleReport()
     for holder in holders[:_MAX_HOLDERS]:
-        members = with_retries(reader.runtime, partial(_members, reader.store, holder))
+        members = with_retries(reader.runtime, partial(members_held_by, reader.store, holder))
         if count := sum(_may_match(scan, member) for member in members):
             report += SettleReport(failed=count, failures={holder.effect_id: _reason(holder, count)})
     if len(holders) > _MAX_HOLDERS:
@@ -79,16 +75,6 @@ def _may_select_new_calls(scan: TaskScan) -> bool:
     if TASK not in scan.kinds or scan.name == STORE_CALLS or scan.step is not None or scan.blocked:
         return False
     return not _FIRST_STATES.isdisjoint(scan.states)
-
-
-def _members(store: Store, holder: StoredEffect) -> list[NewTask]:
-    """Return the calls that it holds. If they cannot be read, no worker can store them either."""
-    try:
-        outline = json.loads(holder.message)
-        texts = store.tenant(holder.tenant_id).effects.chunks(listed_chunks(outline))
-        return held_calls(joined(outline, texts, json.loads)["args"][0], timedelta(0))
-    except (KeyError, ValueError):
-        return []
 
 
 def _may_match(scan: TaskScan, member: NewTask) -> bool:

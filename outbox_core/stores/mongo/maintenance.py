@@ -23,7 +23,7 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.engine.store.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.engine.store.due_queues import DueQueues, distinct_values
-from outbox_core.engine.store.effects_codec import EFFECTS, revocation_times
+from outbox_core.engine.store.effects_codec import EFFECTS, revocation_times, revocations_filter
 from outbox_core.engine.store.leases import MongoLeases
 from outbox_core.engine.store.sweep_codec import UNDO_CHECKED, UNDO_MISSED, deadline_passed
 from outbox_core.engine.store.transitions_codec import LAST_DATE, NOW
@@ -198,11 +198,11 @@ class MongoMaintenance:
 
     def forget_revoked(self, keys: Sequence[str]) -> None:
         with translated():  # The roles of workers may not remove them. The TTL index does.
-            self._database["revocations"].update_many({"_id": {"$in": list(keys)}}, {"$set": {"at": EPOCH}})
+            self._database["revocations"].update_many(revocations_filter(keys), {"$set": {"at": EPOCH}})
 
     def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         with translated():
-            return revocation_times(self._tolerant("revocations").find({"_id": {"$in": list(keys)}}))
+            return revocation_times(self._tolerant("revocations").find(revocations_filter(keys)))
 
     def revoked_within(self, age: timedelta, limit: int) -> Sequence[str]:
         recent = {"at": {"$gt": self.estimated_now() - age}}

@@ -56,7 +56,7 @@ _CALLER_FIELDS = {
     **dict.fromkeys((*_TASK_FIELDS, "revoked", "set_aside"), 1),
     "steps": {"$arrayToObject": {"$filter": {"input": _STEPS, "cond": {"$not": ["$$this.v.value"]}}}},
 }
-_PLAN_FIELDS = ("tenant_id", "related", "place")
+_PLAN_FIELDS = ("tenant_id", "related", "place", "queue")
 _CHORD_FIELDS = ("chord_id", "succeeded", "failed", "round", "ended_round")
 
 
@@ -119,7 +119,7 @@ def _plan(document: Mapping[str, Any], progress: Progress) -> Plan:
     place = stored_place(document.get("place")) or Place()
     never_stored = {stored_text(document, "chord_id"), place.group, *place.ordinary, *place.publishes}
     later = [one for one in stored_ids(document.get("related")) if one not in never_stored and not one.startswith("#")]
-    return Plan(stored_text(document, "tenant_id"), later, progress)
+    return Plan(stored_text(document, "tenant_id"), later, progress, stored_text(document, "queue"))
 
 
 def _chord_progress(chord: Mapping[str, Any]) -> Progress:

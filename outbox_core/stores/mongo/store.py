@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.search import MongoSearch
     from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, SubscriptionHistory
     from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
+    from outbox_core.stores.mongo.unreached import MongoUnreached
     from outbox_core.stores.mongo.workflows import MongoWorkflows
     from outbox_core.stores.mongo.write_probe import MongoWriteProbe
 
@@ -157,6 +158,12 @@ class MongoStore:
         from outbox_core.stores.mongo.results import MongoResults
 
         return MongoResults(self.database)
+
+    @cached_property
+    def unreached(self) -> MongoUnreached:
+        from outbox_core.stores.mongo.unreached import MongoUnreached
+
+        return MongoUnreached(self.database)
 
     @cached_property
     def output(self) -> MongoOutput:

@@ -19,7 +19,7 @@ from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
-from outbox_core.engine.store.effects_codec import EFFECTS, REVOCATIONS, RUNS
+from outbox_core.engine.store.effects_codec import EFFECTS, REVOCATIONS, RUNS, revocations_filter
 from outbox_core.engine.store.results_codec import RESULTS, result_key
 from outbox_core.engine.workflows.ending import FORGET_RESULTS
 from outbox_core.engine.workflows.store.chords_codec import CHORDS
@@ -151,7 +151,7 @@ class MongoTenantData:
         )
         keys = [key for one in ids for key in (result_key(one), f"celery-taskset-meta-{one}")]
         self._database[RESULTS].delete_many({"_id": {"$in": keys}})
-        self._database[REVOCATIONS].delete_many({"_id": {"$in": [task_key(ALL_TENANTS, one) for one in ids]}})
+        self._database[REVOCATIONS].delete_many(revocations_filter(task_key(ALL_TENANTS, one) for one in ids))
 
     def delete_mentions(self) -> None:
         own = {"$regex": of_tenant(self._tenant)}

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import is_event_id
 from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.engine.workflows.chords import END, task_ids
-from outbox_core.engine.workflows.places import Place, root_key, stored_place
+from outbox_core.engine.workflows.places import NEAREST, Place, root_key, stored_place
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold
 from outbox_core.tasks.canvas.signatures import task_of
 from outbox_core.tasks.current import current_attempt
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from outbox_core.tasks.canvas.plans import Signature
 
 _RELATING = ("root_id", "parent_id", "group_id", "chain", "link", "link_error", "replaced_task_nesting")
-_NEAREST = 10
-"""A chain's first call lists all later ids. The others repeat this many, and the last, in case that one expires."""
 
 
 def place_of_call(app: Any, name: str, options: Mapping[str, Any]) -> Place | None:
@@ -71,7 +69,7 @@ def _place(app: Any, options: Mapping[str, Any], later: list[Signature]) -> Plac
     signatures = unfold(later)
     if continues:
         last = listed(options.get("chain"))[:1]
-        signatures = iter([*islice(signatures, _NEAREST), *islice(unfold(last), _NEAREST)])
+        signatures = iter([*islice(signatures, NEAREST), *islice(unfold(last), NEAREST)])
     by_id = {id_in(options_of(signature)): signature for signature in signatures}
     by_id = {task_id: signature for task_id, signature in by_id.items() if is_event_id(task_id)}
     # What the end of a chord calls may not have the root of its members.

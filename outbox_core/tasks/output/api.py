@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.base import OutboxBase
@@ -14,7 +15,7 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.output.model import OutputItem, OutputPage
 from outbox_core.tasks.output.polling import Batch, Cursor, read_batches, read_streams
 from outbox_core.tasks.output.sources import Sources, Wanted
-from outbox_core.tasks.sql.rows import text_of_call
+from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Generator, Iterator
@@ -45,7 +46,7 @@ class OutputMethods(OutboxBase):
             except EffectNotFoundError:
                 if reader.is_last_try:
                     raise
-                reader.is_last_try = reader.is_overdue() and not self._awaits_relay(reader)
+                reader.is_last_try = reader.is_overdue() and not self._is_on_its_way(reader)
                 continue
             finally:
                 future.cancel()
@@ -63,16 +64,22 @@ class OutputMethods(OutboxBase):
             except EffectNotFoundError:
                 if reader.is_last_try:
                     raise
-                reader.is_last_try = reader.is_overdue() and not await asyncio.to_thread(self._awaits_relay, reader)
+                reader.is_last_try = reader.is_overdue() and not await asyncio.to_thread(self._is_on_its_way, reader)
                 continue
             for item in reader.take(batch):
                 yield item
 
-    def _awaits_relay(self, reader: _Reader) -> bool:
-        """Return whether the call is still in PostgreSQL."""
+    def _is_on_its_way(self, reader: _Reader) -> bool:
+        """Return whether a worker will store the call. Raises InvalidInputError if the reader must do that first."""
         wanted = reader.cursor.wanted
-        texts = [text_of_call(wanted.task_id, tenant_id) for tenant_id in wanted.searched]
-        return not reader.is_in_test and bool(self._rows_wait(texts))
+        found = self._unstored_call(wanted)
+        if found and found.waits in {Waits.IN_BLOCK, Waits.FOR_OUTCOME, Waits.FOR_COMMIT}:
+            raise InvalidInputError(f"task {wanted.task_id} is {found.waits}; read its output after that")
+        return found is not None and not reader.is_in_test
+
+    def _unstored_call(self, wanted: Wanted) -> Unstored | None:
+        found = (find_unstored(self.store, self._rows_wait, wanted.task_id, one) for one in wanted.searched)
+        return next(filter(None, found), None)
 
     def output_page(
         self, task_id: Id, *, after: int | None = None, limit: int = 200, tenant: Id | None = None
@@ -83,12 +90,19 @@ class OutputMethods(OutboxBase):
         """
         cursor = _cursor(task_id, 0 if after is None else after, tenant)
         _require_number("limit", limit, least=1)
+        with suppress(EffectNotFoundError):
+            return self._page(cursor, limit, is_last=after is None)
+        if self._unstored_call(cursor.wanted):
+            return OutputPage((), has_ended=False)
+        return self._page(cursor, limit, is_last=after is None)  # It may have been stored since the first read.
+
+    def _page(self, cursor: Cursor, limit: int, *, is_last: bool) -> OutputPage:
         items: list[OutputItem] = []
         with self.store.output.reading() as reads:
             source = Sources(reads, [cursor.wanted]).source(cursor.wanted)
-            if after is None and source.key:
+            if is_last and source.key:
                 last = reads.end(source.key).offset - 1
-                cursor = _cursor(task_id, max(0, last - limit), tenant)
+                cursor = Cursor(cursor.wanted, max(0, last - limit), is_aligned=last <= limit)
             reader = _Reader(self, cursor)
             while len(items) < limit and not reader.has_ended:
                 batch = read_streams(reads, {reader.cursor: source})[reader.cursor]
@@ -102,6 +116,7 @@ def _cursor(task_id: Id, after: int, tenant: Id | None) -> Cursor:
     require_event_id(as_id(task_id), "task_id")
     _require_number("after", after, least=0)
     tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
+    store_batched(as_id(task_id))
     return Cursor(Wanted(as_id(task_id), tenant_id, current_tenant.get()), after, is_aligned=after == 0)
 
 

@@ -134,6 +134,8 @@ class Plan(NamedTuple):
     tenant_id: str
     later: Sequence[str]
     progress: Progress
+    queue: str
+    """The stored queue of a task, or "" for a chord."""
 
 
 class OutputReads(Protocol):

@@ -465,6 +465,11 @@ class Attempt:
         return self._state.is_ending
 
     @property
+    def is_settled(self) -> bool:
+        """Whether the outcome has been committed or concluded, so that no call can be added to it."""
+        return self._state.is_settled
+
+    @property
     def is_replacing(self) -> bool:
         """See `RunState.is_replacing`."""
         return self._state.is_replacing

@@ -132,6 +132,8 @@ def _revoke(
     revoked += cancel(_others(task_ids, revoked), tenant_id)
     others = _others(task_ids, revoked)
     _not_found.extend(others)
+    if others:  # A canvas may reach them, or an operator retry them, at any later time.
+        store.unreached.keep_revoked([task_key(tenant_id or ALL_TENANTS, task_id) for task_id in others])
     if others and may_have_workers(store):
         effects = store.group(_likely_tenants(tenants) if tenant_id is None else tenants).effects
         await_commit_or_polls(effects, runtime.clock, others)

@@ -22,7 +22,7 @@ from outbox_core.errors import (
 )
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.sending.joining import transaction_of
-from outbox_core.tasks.sending.uncommitted import expecting_calls
+from outbox_core.tasks.sending.uncommitted import expecting_calls, recent_calls
 from outbox_core.tasks.sending.unwritten import UnwrittenCalls, enclosing_blocks
 from outbox_core.tasks.sql.rows import (
     is_sql_transaction,
@@ -84,7 +84,16 @@ class TaskBlock:
 
     def holds(self, task_ids: Container[str]) -> bool:
         """Return whether one of these calls is still buffered."""
-        return any(isinstance(one, NewTask) and one.task_id in task_ids for one in self._work)
+        return any(call.task_id in task_ids for call in self.calls)
+
+    @property
+    def calls(self) -> list[NewTask]:
+        """The calls that are still buffered."""
+        return [one for one in self._work if isinstance(one, NewTask)]
+
+    def add_behind(self, call: NewTask, within: object) -> bool:
+        """Buffer a call that belongs to an earlier one, unless only one of them is in a transaction."""
+        return (within is None) == (self._within is None) and self.add(self._write, [call], self._within)
 
     @property
     def is_stored(self) -> bool:
@@ -132,6 +141,7 @@ class TaskBlock:
     async def __aenter__(self) -> None:
         self._awaited = True
         expecting_calls()
+        recent_calls()
         if is_async_sql_session(within := transaction_of(self._session, self._outbox)):
             await self._deferred.enter_async_context(self._defer(within, awaits=self._awaits))
         self.__enter__()

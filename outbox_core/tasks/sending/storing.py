@@ -51,7 +51,7 @@ def enqueue_tasks(
     if isinstance(within, OutboxTransaction):
         stored = effects.enqueue(tasks, within.transaction, in_application=True, marks=not _is_step_call())
         within.on_commit(partial(hint_tasks, runtime.hints, tasks, stored.at))
-        note_uncommitted(tasks, partial(_is_current, ref(within)), stored.expected)
+        note_uncommitted(tasks, partial(is_current, ref(within)), stored.expected)
         note_batch_write()
         on_commit = within.on_commit
     else:
@@ -86,7 +86,8 @@ def _after_commit(transaction: CallersTransaction, callback: Callable[[], None])
     transaction.on_end(committed=callback)
 
 
-def _is_current(transaction: Callable[[], object]) -> bool:
+def is_current(transaction: Callable[[], object]) -> bool:
+    """Return whether a weak reference is to the current transaction."""
     return transaction() is not None and current_transaction.get() is transaction()
 
 

@@ -1,4 +1,4 @@
-"""Refuse to wait for the result of a call that this thread's own transaction has not committed."""
+"""Remember the calls that the caller's own transaction has not committed, to find them and not to wait for them."""
 
 from __future__ import annotations
 
@@ -50,6 +50,36 @@ def expecting_calls() -> deque[_Expecting]:
     return calls
 
 
+class MadeCall(NamedTuple):
+    """What is remembered of a call that may not be stored yet."""
+
+    tenant_id: str
+    ids: Sequence[str]
+    """Its own id, and then those of the later tasks of its canvas."""
+    name: str = ""
+    queue: str = ""
+    is_uncommitted: Callable[[], bool] = bool
+
+    @classmethod
+    def of(cls, task: NewTask, is_uncommitted: Callable[[], bool] = bool) -> MadeCall:
+        """Describe a call without its arguments."""
+        place = task.chord_write.place if isinstance(task.chord_write, ChordStarted) else task.place
+        ids = (task.task_id, *(place.later if place else ()))
+        return cls(task.tenant_id, ids, task.bot_id, task.queue, is_uncommitted)
+
+
+_recent: ContextVar[deque[MadeCall] | None] = ContextVar("outbox_recent_calls", default=None)
+
+
+def recent_calls() -> deque[MadeCall]:
+    """Like `expecting_calls`, for all calls in transactions or in PostgreSQL."""
+    calls = _recent.get()
+    if calls is None:
+        calls = deque(maxlen=_MAX_IDS)
+        _recent.set(calls)
+    return calls
+
+
 def recent_tenants() -> list[str]:
     """Return the tenants in which this process may have uncommitted calls, the latest first."""
     return list(dict.fromkeys(reversed(_tenants.copy())))
@@ -62,19 +92,25 @@ def calls_known_as(task_ids: Container[str], tenant_id: str | None) -> list[str]
 
 
 def note_uncommitted(
-    tasks: Sequence[NewTask], is_uncommitted: Callable[[], bool], expected: Mapping[str, str] | None = None
+    tasks: Sequence[NewTask],
+    is_uncommitted: Callable[[], bool],
+    expected: Mapping[str, str] | None = None,
+    *,
+    is_open: Callable[[], bool] | None = None,
 ) -> None:
     """Remember calls, and the tasks that follow them. The check must not keep a session alive.
 
-    `expected` has the ids of the tasks into which unique calls are likely to be merged.
+    `expected` has the ids of the tasks into which unique calls are likely to be merged. `is_open` is needed if
+    `is_uncommitted` stays true after a rollback.
     """
     checks = _calls.checks
     for task in tasks[-_MAX_IDS:]:
         _tenants.append(task.tenant_id)
         if expected and task.task_id in expected:
             expecting_calls().append(_Expecting(task.tenant_id, task.task_id, expected[task.task_id], is_uncommitted))
-        place = task.chord_write.place if isinstance(task.chord_write, ChordStarted) else task.place
-        for task_id in (task.task_id, *(place.later if place else ())):
+        call = MadeCall.of(task, is_open or is_uncommitted)
+        recent_calls().append(call)
+        for task_id in call.ids:
             checks[task_id] = is_uncommitted
     while len(checks) > _MAX_IDS:
         checks.popitem(last=False)

@@ -16,6 +16,7 @@ from datetime import timedelta
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple, cast
+from weakref import ref
 
 from outbox_core.common.limits import EVENT_BYTES_CEILING, RUN_TTL
 from outbox_core.common.user_code import catchable
@@ -40,7 +41,8 @@ from outbox_core.events.transaction import open_transaction, retry_transaction, 
 from outbox_core.tasks.sending.older_workers import check_tagged_calls
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.same_arguments import has_other_arguments, has_other_schema
-from outbox_core.tasks.sending.storing import enqueue_tasks
+from outbox_core.tasks.sending.storing import enqueue_tasks, is_current
+from outbox_core.tasks.sending.uncommitted import MadeCall, recent_calls
 from outbox_core.tasks.sql.holding import Hold, LockLostError
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
@@ -362,6 +364,9 @@ def enqueue_relayed(store: Store, runtime: Runtime, calls: Sequence[NewTask], op
     """Store calls whose senders have their ids already. The caller checks the duplicates."""
     effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
     stored = effects.enqueue(calls, opened.transaction)
+    canvases = (call for call in map(MadeCall.of, calls) if len(call.ids) > 1)
+    is_open = partial(is_current, ref(opened))
+    recent_calls().extend(call._replace(is_uncommitted=is_open) for call in canvases)  # A signal may follow them.
     opened.on_commit(partial(hint_tasks, runtime.hints, calls, stored.at))
     opened.on_commit(partial(check_tagged_calls, store, runtime.checks, calls))
     if copying := copying_results(calls, stored.merged):

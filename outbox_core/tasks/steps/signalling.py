@@ -44,6 +44,7 @@ from outbox_core.errors import (
 )
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
 from outbox_core.tasks.sending.reused import read_duplicates
 from outbox_core.tasks.sending.same_arguments import has_other_value
@@ -51,6 +52,7 @@ from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal, text_of_signals, texts_about
 from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
+from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
 if TYPE_CHECKING:
     from outbox_core.common.checks import Checks
@@ -114,14 +116,21 @@ class SignalMethods(OutboxBase):
             return self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within)
 
     def _store_signal(self, sent: SqlSignal, within: object) -> bool | None:
+        store_batched(sent.task_id)
         if self._stored_in_sql(within, lambda: [encode_signal(sent)]):
             return None
         searched = tenants_to_search(sent.task_id, sent.tenant_id)
         texts = list(dict.fromkeys(text for tenant_id in searched for text in texts_about(sent.task_id, tenant_id)))
         if within is None and self._stored_behind_rows(texts, lambda: [encode_signal(sent)]):
             return None
+        send = partial(send_signal, self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal, within)
         try:
-            return send_signal(self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal, within)
+            with suppress(EffectNotFoundError):
+                return send()
+            found = (find_unstored(self.store, self._rows_wait, sent.task_id, tenant_id) for tenant_id in searched)
+            unstored = next(filter(None, found), None)
+            # It may have been stored since the first read.
+            return send() if unstored is None else self._send_ahead(sent, unstored, within)
         except CancelledRecipientError:
             if current_attempt.get():
                 return False  # A called task that outlasts its cancelled caller must not fail.
@@ -130,6 +139,34 @@ class SignalMethods(OutboxBase):
             if within is None and isinstance(self._waiting_rows.error, UnreachableError):  # It may be there.
                 raise UnreachableError(str(self._waiting_rows.error)) from None
             raise
+
+    def _send_ahead(self, sent: SqlSignal, unstored: Unstored, within: object) -> bool | None:
+        """Send a signal to a call that is not stored yet. Its delivery takes the same way as the call."""
+        first = unstored.first
+        delivery = _delivery(first.tenant_id or current_tenant.get(), sent.task_id, first.queue, sent.signal)
+        batch, attempt = current_batch.get(), current_attempt.get()
+        match unstored.waits:
+            case Waits.IN_BLOCK if batch and batch.add_behind(delivery, within):
+                return None
+            case Waits.FOR_OUTCOME if attempt and attempt.capture(delivery):
+                return None
+            case Waits.FOR_RELAY if within is None:
+                if self._stored_behind_rows(
+                    texts_about(first.ids[0], first.tenant_id or None), lambda: [encode_signal(sent)]
+                ):
+                    return None
+                return send_signal(self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal)
+            case Waits.FOR_COMMIT | Waits.IN_CANVAS if within is not None:
+                enqueue_tasks(self.store, self.runtime, [delivery], within)
+                return None
+            case Waits.IN_CANVAS:
+                enqueue_tasks(self.store, self.runtime, [delivery])
+                return None
+            case Waits.AFTER_FAILURE:
+                raise InvalidInputError(f"task {sent.task_id} was {unstored.waits}, so it takes no signals")
+        raise EffectNotFoundError(
+            f"task {sent.task_id} is {unstored.waits}; signal it in the same transaction, or later"
+        )
 
     def _has_unrelayed_signal(self, task_id: str) -> bool:
         """Return whether a signal for a task may wait for the relay. For a role that may not ask, none does."""
@@ -177,7 +214,12 @@ def send_signal(
     check_duplicate = partial(_check_duplicate, runtime.checks, signal, is_late=is_late)
 
     def send() -> bool | None:
-        recipient = _find(store, tenant_id, task_id, signal.signal_id, within)
+        try:
+            recipient = _find(store, tenant_id, task_id, signal.signal_id, within)
+        except EffectNotFoundError:
+            if is_late and _send_to_canvas(store, runtime, tenant_id, task_id, signal, within):
+                return None
+            raise
         tenant = store.tenant(recipient.tenant_id)
         if recipient.has_signal:
             return check_duplicate(*_received(tenant, recipient, signal))
@@ -193,7 +235,7 @@ def send_signal(
             _write(tenant, recipient, signal)
             hint_queue(runtime.hints, recipient.tenant_id, recipient.queue)
             return True
-        is_duplicate = enqueue_tasks(store, runtime, [_delivery(recipient, signal)], within)
+        is_duplicate = enqueue_tasks(store, runtime, [_delivery_to(recipient, signal)], within)
         if is_duplicate and (first := _accepted(tenant, recipient, signal, within)):
             return check_duplicate(*first)
         return None  # Another signal with its id may still be delivered before it.
@@ -203,9 +245,23 @@ def send_signal(
     return retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), send)
 
 
+def _send_to_canvas(
+    store: Store, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object
+) -> bool:
+    """Store the delivery of a relayed signal whose task comes later in a canvas. Returns False if it does not."""
+    for searched in tenants_to_search(task_id, tenant_id):
+        found = find_unstored(store, lambda _: False, task_id, searched)
+        if found and found.waits in {Waits.FOR_COMMIT, Waits.IN_CANVAS}:
+            enqueue_tasks(
+                store, runtime, [_delivery(found.first.tenant_id, task_id, found.first.queue, signal)], within
+            )
+            return True
+    return False
+
+
 def _accepted(store: TenantStore, recipient: Recipient, signal: Signal, within: object) -> tuple[str, str] | None:
     """Return the name and the value in the stored call that delivers a signal with this id, if there is one."""
-    calls = read_duplicates(store, [_delivery(recipient, signal).task_id], within, with_message=True)
+    calls = read_duplicates(store, [_delivery_to(recipient, signal).task_id], within, with_message=True)
     if not calls:
         return None
     match read_message(calls[0].message).get("args"):
@@ -264,7 +320,7 @@ def _find(store: Store, tenant_id: str | None, task_id: str, signal_id: str, wit
     for searched in tenants_to_search(task_id, tenant_id):
         if recipient := _find_in(store, searched, task_id, signal_id, within):
             return recipient
-    raise EffectNotFoundError(f"there is no task {task_id}, or its chain has not reached it yet")
+    raise EffectNotFoundError(f"there is no task {task_id}")
 
 
 def _find_in(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient | None:
@@ -309,15 +365,19 @@ def _write(store: TenantStore, recipient: Recipient, signal: Signal) -> None:
         raise ContentionError(f"task {recipient.task_id} changed while a signal was being stored")
 
 
-def _delivery(recipient: Recipient, signal: Signal) -> NewTask:
+def _delivery_to(recipient: Recipient, signal: Signal) -> NewTask:
+    return _delivery(recipient.tenant_id, recipient.task_id, recipient.queue, signal)
+
+
+def _delivery(tenant_id: str, task_id: str, queue: str, signal: Signal) -> NewTask:
     """Return the call that delivers a signal. Its key keeps the order of a task's signals."""
     return NewTask(
-        tenant_id=recipient.tenant_id,
-        task_id=_delivery_prefix(recipient.task_id) + _digest(signal.signal_id),
+        tenant_id=tenant_id,
+        task_id=_delivery_prefix(task_id) + _digest(signal.signal_id),
         bot_id=DELIVER,
-        message=plain_message(recipient.task_id, signal.signal_id, signal.name, signal.value),
-        queue=broker_queue(recipient.queue),
-        key=_delivery_key(recipient.task_id),
+        message=plain_message(task_id, signal.signal_id, signal.name, signal.value),
+        queue=broker_queue(queue),
+        key=_delivery_key(task_id),
     )
 
 

@@ -14,6 +14,7 @@ from outbox_core.engine.model.hints import hint_queue, hint_unblock
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.scheduling import fire_schedules
+from outbox_core.tasks.canvas.unreached import review_revocations
 from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 from outbox_core.telemetry.meters import Alarm
 
@@ -130,7 +131,7 @@ def repair_undrained(store: Store, runtime: Runtime) -> int:
     """Restore the undrained flag of each tenant whose counter is ahead of its cursor, and return the count (E16).
 
     A lost flag therefore only delays events. Also updates subscriptions to match the active pauses, and resumes effects
-    with no active pause (O09), and removes the chunks and the output that no task needs.
+    with no active pause (O09), and removes the chunks, output and revocations that no task needs.
     """
     if not store.maintenance.tick_due("repair", runtime.limits.repair_tick * TICK_SHARE):
         return 0
@@ -138,6 +139,7 @@ def repair_undrained(store: Store, runtime: Runtime) -> int:
     _repair_pauses(store, runtime)
     _sweep(store.maintenance.check_chunks, runtime)
     _sweep(store.output.sweep, runtime)
+    review_revocations(store)
     return repaired
 
 

@@ -13,8 +13,9 @@ from outbox_core.dev.servers import port_is_open
 from outbox_core.errors import ConfigurationError, EffectNotFoundError
 from outbox_core.settings import Settings
 from tests.tasks.deployment import free_ports
-from tests.tasks.sql.relaying import committed
+from tests.tasks.sql.relaying import committed, listener
 from tests.tasks.sql.test_operating import site  # noqa: F401 - a fixture
+from tests.waiting import wait_until
 
 # ruff: noqa: F811 - the imported fixture is a parameter
 pytestmark = pytest.mark.promise("T15")
@@ -101,3 +102,34 @@ def test_without_mongodb_only_celerys_own_revoke_is_possible(server):
         with pytest.raises(ConfigurationError, match="OUTBOX_MONGO_URL"):
             asyncio.run(outbox.arevoke("mine"))
         app.control.revoke("mine")
+
+
+@pytest.mark.parametrize("is_in_transaction", [True, False])
+def test_a_later_task_of_a_chain_is_found_before_the_relay(flows, connection, is_in_transaction):
+    outbox = flows.app.outbox
+
+    def look_up_and_signal():
+        assert (outbox.progress(result.id).state, outbox.output_page(result.id).has_ended) == ("waiting", False)
+        outbox.signal(result.id, "note", "early")
+
+    with committed(flows, connection):
+        result = (flows.value.si(1) | listener(flows, 1).si()).delay()
+        if is_in_transaction:
+            look_up_and_signal()
+    if not is_in_transaction:
+        look_up_and_signal()
+
+    def has_ended():
+        flows.work()
+        return outbox.progress(result.id).state == "succeeded"
+
+    wait_until(has_ended)
+    assert flows.result(result) == ["early"]
+
+
+def test_a_call_is_found_until_its_transaction_is_rolled_back(flows, connection):
+    result = flows.value.apply_async((1,), session=connection)
+    assert flows.app.outbox.task(result.id).task.state == "waiting"
+    connection.rollback()
+    with pytest.raises(EffectNotFoundError):
+        flows.app.outbox.task(result.id)

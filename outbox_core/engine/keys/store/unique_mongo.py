@@ -52,7 +52,14 @@ from outbox_core.engine.mongo.client import LINEARIZABLE
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import ChunkWrites
-from outbox_core.engine.store.effects_codec import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
+from outbox_core.engine.store.effects_codec import (
+    EFFECTS,
+    REVOCATIONS,
+    RUNS,
+    revocation_times,
+    revocations_filter,
+    task_document,
+)
 from outbox_core.engine.store.results_codec import RESULTS, value_document
 from outbox_core.engine.workflows.places import stored_place
 from outbox_core.errors import InvariantError, TransientError
@@ -146,8 +153,8 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         wanted += dict.fromkeys(key for keys in of_loops.values() for key in keys)
         if not wanted:
             return {}
-        query = {"_id": {"$in": wanted}}
-        times = dict(revocation_times(self._find(REVOCATIONS, query, hint=BY_ID, batch_size=len(wanted) + 1)))
+        query = revocations_filter(wanted)
+        times = dict(revocation_times(self._find(REVOCATIONS, query, hint=BY_ID, batch_size=2 * len(wanted) + 1)))
         for effect_id, keys in of_loops.items():
             if any(times[key] + LOOP_STOP >= self._now() for key in keys if key in times):
                 times[effect_id] = self._now() + LOOP_STOP  # As if its own id had been revoked since it was called.

@@ -1,0 +1,83 @@
+"""The reads that find the tasks of a canvas which are not stored yet, and the revocations that wait for them."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from pymongo import UpdateOne
+
+from outbox_core.engine.model.call_messages import ENCODED
+from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.model.effect import STORE_CALLS, TASK
+from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.states import UNFINISHED, State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT, estimated_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.store.effects_codec import EFFECTS, LASTING, REVOCATIONS
+from outbox_core.engine.workflows.places import NEAREST
+from outbox_core.engine.workflows.store.chords_codec import CHORDS
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from pymongo.database import Database
+
+_REVIEW_GAP = timedelta(days=30)
+_OPEN = {"kind": TASK, "state": {"$in": [state.value for state in (*UNFINISHED, State.FAILED)]}}
+
+
+class MongoUnreached:
+    """An `UnreachedStore` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+
+    def holders(self) -> Sequence[StoredEffect]:
+        with translated():
+            found = self._database[EFFECTS].find({**_OPEN, "bot_id": STORE_CALLS}, ["tenant_id", "message"])
+            return list(map(StoredEffect, found))
+
+    def planned(self, task_ids: Collection[str]) -> set[str]:
+        wanted = set(task_ids)
+        found: set[str] = set()
+        sources = ((EFFECTS, _OPEN, "message"), (CHORDS, {"succeeded": {"$ne": True}}, "body"))
+        with translated():
+            for name, is_open, _field in sources:
+                listing = {**is_open, "related": {"$in": list(wanted), "$exists": True}}
+                for one in self._database[name].find(listing, ["related"], hint="related"):
+                    found |= wanted.intersection(map(str, one["related"]))
+            # A later step of a long chain lists only the nearest ids. The others are in its message.
+            for name, is_open, field in sources if wanted - found else ():
+                long = {**is_open, "related": {"$exists": True}, f"related.{NEAREST}": {"$exists": True}}
+                for one in self._database[name].find(long, ["related", field]):
+                    text = str(one.get(field))
+                    if len(one["related"]) > NEAREST:
+                        is_opaque = is_large(text) or ENCODED in text
+                        found |= {task_id for task_id in wanted - found if is_opaque or task_id in text}
+        return found
+
+    def keep_revoked(self, keys: Sequence[str]) -> None:
+        update = {"$set": {"at": self._next_review()}, "$currentDate": {"revoked_at": True}}
+        writes = [UpdateOne({"_id": key + LASTING}, update, upsert=True) for key in keys]
+        with translated():
+            self._database[REVOCATIONS].bulk_write(writes)
+
+    def due_revocations(self, limit: int) -> Sequence[str]:
+        due = {"at": {"$lte": int(estimated_now(self._database).timestamp())}}
+        with translated():
+            found = self._database[REVOCATIONS].find(due, ["_id"], limit=limit)
+            return [str(one["_id"]).removesuffix(LASTING) for one in found]
+
+    def review_revocations(self, kept: Sequence[str], ended: Sequence[str]) -> None:
+        due = {"at": {"$lte": int(estimated_now(self._database).timestamp())}}  # Unless it was revoked again meanwhile.
+        with translated():  # The roles of workers may not remove them. The TTL index does.
+            for keys, at in ((kept, self._next_review()), (ended, EPOCH)):
+                ids = [key + LASTING for key in keys]
+                self._database[REVOCATIONS].update_many({"_id": {"$in": ids}, **due}, {"$set": {"at": at}})
+
+    def _next_review(self) -> int:
+        """Return a midnight, so that a day's revocations share one search of the long chains."""
+        due = estimated_now(self._database) + _REVIEW_GAP
+        return int(due.replace(hour=0, minute=0, second=0).timestamp())

@@ -1,0 +1,74 @@
+"""Find the tasks that a stored canvas will call later, and keep their revocations until it has."""
+
+from __future__ import annotations
+
+import json
+from datetime import timedelta
+from typing import TYPE_CHECKING, Protocol
+
+from outbox_core.common.ids import split_key
+from outbox_core.engine.model.chunks import joined, listed_chunks
+from outbox_core.engine.model.states import State
+from outbox_core.tasks.canvas.batches import held_calls
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.store import Store
+
+_REVIEW_PAGE = 10_000
+
+
+class UnreachedStore(Protocol):
+    """Reads and writes for the tasks of all tenants. Each may raise TransientError, and can be repeated."""
+
+    def holders(self) -> Sequence[StoredEffect]:
+        """Return the unfinished and failed calls of STORE_CALLS, which hold the later members of wide groups."""
+
+    def planned(self, task_ids: Collection[str]) -> set[str]:
+        """Return the ids that may follow an unfinished or failed task or chord. In doubt, an id is included."""
+
+    def keep_revoked(self, keys: Sequence[str]) -> None:
+        """Store revocations that do not expire until a review ends them."""
+
+    def due_revocations(self, limit: int) -> Sequence[str]:
+        """Return the keys of up to `limit` of those revocations that are due for a review."""
+
+    def review_revocations(self, kept: Sequence[str], ended: Sequence[str]) -> None:
+        """Postpone the next review of some due revocations, and let the others expire."""
+
+
+def members_held_by(store: Store, holder: StoredEffect) -> list[NewTask]:
+    """Return the calls in a call of STORE_CALLS. If they cannot be read, no worker can store them either."""
+    try:
+        outline = json.loads(holder.message)
+        texts = store.tenant(holder.tenant_id).effects.chunks(listed_chunks(outline))
+        return held_calls(joined(outline, texts, json.loads)["args"][0], timedelta(0))
+    except (KeyError, ValueError):
+        return []
+
+
+def held_members(store: Store) -> Iterator[NewTask]:
+    """Yield the members of wide groups that no worker has stored yet."""
+    for holder in store.unreached.holders():
+        yield from members_held_by(store, holder)
+
+
+def still_to_come(store: Store, task_ids: Collection[str]) -> set[str]:
+    """Return the ids that a canvas may still call, if necessary after an operator's retry."""
+    held = {one for call in held_members(store) for one in (call.task_id, *(call.place.later if call.place else ()))}
+    return held.intersection(task_ids) | store.unreached.planned(task_ids)
+
+
+def review_revocations(store: Store) -> None:
+    """End the lasting revocations whose tasks can neither be called by a canvas nor be retried."""
+    keys = {key: split_key(key)[-1] for key in store.unreached.due_revocations(_REVIEW_PAGE)}
+    if not keys:
+        return
+    task_ids = list(set(keys.values()))
+    needed = still_to_come(store, task_ids)
+    needed.update(task.task_id for task in store.results.tasks(task_ids) if task.state == State.FAILED)
+    kept = [key for key, task_id in keys.items() if task_id in needed]
+    store.unreached.review_revocations(kept, [key for key, task_id in keys.items() if task_id not in needed])
