@@ -164,9 +164,9 @@ class SignalMethods(OutboxBase):
                 return None
             case Waits.AFTER_FAILURE:
                 raise InvalidInputError(f"task {sent.task_id} was {unstored.waits}, so it takes no signals")
-        raise EffectNotFoundError(
-            f"task {sent.task_id} is {unstored.waits}; signal it in the same transaction, or later"
-        )
+            case _:
+                advice = "signal it in the same transaction, or later"
+                raise EffectNotFoundError(f"task {sent.task_id} is {unstored.waits}; {advice}")
 
     def _has_unrelayed_signal(self, task_id: str) -> bool:
         """Return whether a signal for a task may wait for the relay. For a role that may not ask, none does."""
