@@ -448,7 +448,7 @@ def _task_results(result: Any) -> Iterator[Any]:
         seen.add(id(one))
         remaining.append(one.parent)
         if isinstance(one, ResultSet):
-            remaining += one.results
+            remaining.extend(one.results)
         else:
             yield one
 

@@ -186,6 +186,14 @@ def test_the_result_of_a_canvas_revokes_only_its_own_call(shop, canvas):
 
 
 @pytest.mark.usefixtures("sent")
+def test_a_chain_of_generated_groups_may_have_a_chosen_id(shop):
+    first, second = (group(shop.name.si() for _ in range(2)) for _ in range(2))
+    result = (first | shop.name.si().set(task_id=ID) | second).apply_async(tenant="acme")
+    shop.start()
+    assert result.get() == ["acme", "acme"]
+
+
+@pytest.mark.usefixtures("sent")
 def test_a_result_that_a_step_has_returned_keeps_its_tenant(shop):
     @shop.app.task(name="shop.supervise", bind=True, shared=False)
     def supervise(self):
