@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import shlex
-from datetime import UTC, datetime
+from contextlib import suppress
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.common.limits import parse_duration
 from outbox_core.common.terminal import login, say
+from outbox_core.common.times import as_time
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError
 
@@ -97,17 +98,8 @@ def parse_time(option: str, text: str | None, now: datetime) -> datetime | None:
     """
     if text is None:
         return None
-    try:
-        parsed = datetime.fromisoformat(text)
-        if parsed.tzinfo is None:
+    moment = as_time(option, text, lambda: now)
+    with suppress(ValueError):
+        if datetime.fromisoformat(text).tzinfo is None:
             say(f"{option} {text} has no time zone and is read as UTC")
-            parsed = parsed.replace(tzinfo=UTC)
-        return parsed.astimezone(UTC)
-    except (ValueError, OverflowError):
-        pass
-    try:
-        return now - parse_duration(text.strip().removesuffix("ago"))
-    except (ValueError, OverflowError):
-        raise InvalidInputError(
-            f"{option}: {text[:60]!r} is not a valid time; use e.g. 2026-11-30T15:00:00Z, or 2h for two hours ago"
-        ) from None
+    return moment

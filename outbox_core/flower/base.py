@@ -24,9 +24,9 @@ from flower.views import BaseHandler
 from tornado.web import HTTPError, RequestHandler, authenticated
 
 from outbox_core.admin.dead_letters import SettleReport
-from outbox_core.common.limits import parse_duration
 from outbox_core.common.scanning import showing_scans
 from outbox_core.common.terminal import login
+from outbox_core.common.times import as_time
 from outbox_core.engine.model.effect import DEFAULT_TENANT, TASK
 from outbox_core.engine.mongo.errors import has_timed_out
 from outbox_core.engine.mongo.features import INDEX_PENDING, lacks_index
@@ -421,17 +421,8 @@ class Page(BaseHandler):
     def filters(self, *names: str) -> dict[str, Any]:
         """Return the parameters that are not empty, with `since`, `until` and `as_of` as times."""
         found: dict[str, Any] = {name: text for name in names if (text := self.given(name))}
-        return found | {name: _time(name, found[name]) for name in found.keys() & {"since", "until", "as_of"}}
-
-
-def _time(name: str, text: str) -> datetime:
-    """Parse a time, which is in UTC unless it says otherwise, or a duration before now."""
-    with suppress(ValueError):
-        moment = datetime.fromisoformat(text)
-        return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-    with suppress(ValueError):
-        return datetime.now(UTC) - parse_duration(text)
-    raise InvalidInputError(f"{name}: {text!r:.40} is not a time such as 2030-01-31T09:00, or a duration such as 2h")
+        times = found.keys() & {"since", "until", "as_of"}
+        return found | {name: as_time(name, found[name], lambda: datetime.now(UTC)) for name in times}
 
 
 class PerTenantPage(Page):

@@ -178,6 +178,8 @@ def test_failures_are_reported_with_their_reasons_and_exit_code_1(harness: Mongo
         (("replay", "--all", "--why", "x" * 301), "why: give the reason in one line"),
         (("replay", "no-letter", *SAID), "'no-letter' is not a dead letter id"),
         (("replay", "--since", "soon", *SAID), "--since: 'soon' is not a valid time"),
+        (("discard", "--until", "30", *SAID), "--until: '30' has no unit"),
+        (("list", "--since", "1.5 ago"), "--since: '1.5 ago' has no unit"),
         (("replay", "--until", "2026-13-01", *SAID), "--until: '2026-13-01' is not a valid time"),
         (("replay", "--tenant", "a b", *SAID), "tenant: 'a b' is not an id"),
         (("discard", "--bot", "b", "--consumer", "c", *SAID), "consumer: cannot be combined with bot"),

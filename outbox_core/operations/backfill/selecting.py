@@ -7,10 +7,10 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_text
+from outbox_core.common.times import as_time
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.store import EventRange
 from outbox_core.events.subscriptions import require_readable
-from outbox_core.operations.events.times import event_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -23,8 +23,8 @@ _MILLISECOND = timedelta(milliseconds=1)
 
 def event_range(since: object, until: object, types: object, now: datetime) -> EventRange:
     """Build the range of a backfill. Without `until`, it includes the present. Raises InvalidInputError."""
-    start = event_time("since", since, lambda: now)
-    end = now + _MILLISECOND if until is None else event_time("until", until, lambda: now)
+    start = as_time("since", since, lambda: now)
+    end = now + _MILLISECOND if until is None else as_time("until", until, lambda: now)
     if start >= end:
         bound = "now" if until is None else "until"
         raise InvalidInputError(f"since: {start:%Y-%m-%dT%H:%M:%SZ} is not earlier than {bound}")

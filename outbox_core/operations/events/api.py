@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import Id, as_id, is_text, require_event_id
+from outbox_core.common.times import time_range
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.api import TaskOperatorMethods
 
@@ -36,7 +37,6 @@ class EventOperatorMethods(TaskOperatorMethods):
         from outbox_core.events.search import EventFilter
         from outbox_core.operations.events.query import EventQuery
         from outbox_core.operations.events.reading import EventReader
-        from outbox_core.operations.events.times import time_range
         from outbox_core.operations.tasks.searching import ArgumentSearch
 
         for event_id in event_ids:
