@@ -65,7 +65,7 @@ def encode_message(request: Mapping[str, Any], serializer: str, max_bytes: int, 
     `what` names the content in an error, if it is not a call.
     """
     text = _checked_json(_stored_fields(request, serializer, what), what)
-    _require_size(text, max_bytes, what)
+    require_size(len(text), max_bytes, what)
     return text
 
 
@@ -101,13 +101,13 @@ def _require_allowed_size(
         fields = _stored_fields(rest, serializer, what)
         text = _checked_json(fields, what)
     elif not limits.allows_large_calls:
-        _require_size(text, limits.max_event_bytes, what)
+        require_size(len(text), limits.max_event_bytes, what)
     size = len(text) - (len(fields[ENCODED][2]) // 4 if ENCODED in fields else 0)  # Base64 adds a third.
     most = MAX_CANVAS_BYTES if any(map(request.get, EMBEDDED)) else MAX_CALL_BYTES
     if size > most + _OPTIONS_BYTES:
         raise InvalidInputError(
             f"{what or 'the call'} is {size} bytes once serialized, above the limit of {most // 2**20} MiB; "
-            "pass an id instead"
+            f"{'return' if what else 'pass'} an id instead"
         )
 
 
@@ -149,11 +149,12 @@ def _checked_json(fields: Mapping[str, Any], what: str) -> str:
     return text
 
 
-def _require_size(text: str, max_bytes: int, what: str) -> None:
-    if len(text) > max_bytes:
+def require_size(size: int, max_bytes: int, what: str) -> None:
+    """Raise InvalidInputError if a stored text is too large. `what` names a result, and is empty for a call."""
+    if size > max_bytes:
         raise InvalidInputError(
-            f"{what or 'the call'} is {len(text)} bytes as JSON, above OUTBOX_MAX_EVENT_BYTES ({max_bytes}); "
-            "pass an id instead"
+            f"{what or 'the call'} is {size} bytes as JSON, above OUTBOX_MAX_EVENT_BYTES ({max_bytes}); "
+            f"{'return' if what else 'pass'} an id instead"
         )
 
 
@@ -268,7 +269,7 @@ def require_shallow(*values: object) -> None:
             return
         seen.update(containers)
         level = chain.from_iterable(one.values() if isinstance(one, dict) else one for one in containers.values())
-    raise InvalidInputError(f"an argument or header is nested deeper than {MAX_ARGUMENT_DEPTH} levels; flatten it")
+    raise InvalidInputError(f"a value is nested deeper than {MAX_ARGUMENT_DEPTH} levels; flatten it")
 
 
 def without_object_ids(value: Any, within: tuple[int, ...] = ()) -> Any:

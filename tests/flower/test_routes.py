@@ -338,6 +338,7 @@ def test_bad_input_gets_an_error_page(flower):
         "effects?state=x",
         "effects?after=x",
         "effects?since=soon",
+        "effects?until=30",
         "effects?id=a b",
         "dead?tenant=a|b",
         "effect",

@@ -25,10 +25,9 @@ from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.undos import require_undo
 from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments, Given, read_arguments
 from outbox_core.tasks.steps.errors import decode_error, encode_error
-from outbox_core.tasks.steps.models import ResultType
 from outbox_core.tasks.steps.numbers import StepNumbers
 from outbox_core.tasks.steps.outcomes import decode_result, eager_outcomes, eager_result
-from outbox_core.tasks.steps.values import encode_value
+from outbox_core.tasks.steps.values import encode_result
 from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
     from outbox_core.tasks.output.writing import RunOutput
+    from outbox_core.tasks.steps.models import ResultType
     from outbox_core.tasks.steps.options import StepOptions
 
 
@@ -176,7 +176,7 @@ class StepLog:
             if self._closed:
                 raise Suspension(f"step {name!r} did not run, because the task's run had ended")
             if kind in WAITS and not WAITS.isdisjoint(self.in_progress):
-                problem = "a task waits for one thing at a time; await them in turn"
+                problem = "a task waits for one thing at a time; let each wait end before the next begins"
                 raise self.refuse(InvalidInputError(f"task {self.task.name}, step {name!r}: {problem}"))
             if self.output is not None:
                 self.output.end_section()
@@ -267,8 +267,9 @@ class StepLog:
 
     def with_value(self, step: StoredStep, value: object) -> StoredStep:
         """Return the step as ended with a value. Raises InvalidInputError if that cannot be stored."""
-        value = self._typed(step, ResultType.dump, value)
-        encoded = encode_value(self.task.app, self.task.serializer, f"step {step.label!r}", value)
+        with self._result_type(step) as result_type:
+            value, notes = result_type.dump(step.label, value) if result_type else (value, None)
+        encoded = encode_result(self.task.app, self.task.serializer, step, value, notes)
         ended = replace(step, value=encoded, at=self.now())
         self._require_room(ended)
         return ended
@@ -293,7 +294,9 @@ class StepLog:
     def result(self, step: StoredStep) -> Any:
         """Return the value of a step that has ended, or raise its error."""
         if step.value:
-            return self._typed(step, ResultType.load, decode_result(self.task.app, self.task.serializer, step.value))
+            value, notes = decode_result(self.task.app, self.task.serializer, step.value)
+            with self._result_type(step) as result_type:
+                return result_type.load(step.label, value, notes) if result_type else value
         error = decode_error(self.task.app, self.task.serializer, step.error)
         self._failures.append((error, step))
         if not step.caught:
@@ -302,11 +305,12 @@ class StepLog:
                 self.refuse(error)
         raise error
 
-    def _typed(self, step: StoredStep, convert: Callable[[ResultType, str, object], Any], value: object) -> Any:
-        """Convert a value with the step's `result_type`, if it has one."""
+    @contextmanager
+    def _result_type(self, step: StoredStep) -> Iterator[ResultType | None]:
+        """Yield the step's `result_type`, if it has one, and fail the task if a value does not fit it."""
         options = self._options.get(step.key)
         try:
-            return convert(options.result_type, step.label, value) if options and options.result_type else value
+            yield options.result_type if options else None
         except InvalidInputError as error:  # The function has succeeded, so no handler of its failure may run.
             self.refuse(error)
             raise

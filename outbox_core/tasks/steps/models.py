@@ -1,24 +1,45 @@
-"""The option `result_type` of a step. Only the result's JSON is stored, so the current code decides its class."""
+"""The option `result_type` of a step. The result's class is not stored, so the current code decides it.
+
+A result is stored as pydantic's JSON, with notes of what that loses:
+
+- `types`: JSON would change the result, so it is pydantic's Python form instead, which `to_plain` has split.
+- `by_name`: its keys are the fields' names, although its models accept only aliases.
+- `fields_set`: entries of the fields to mark as set, those to mark as unset, and the paths of those models.
+
+Release 0.8.0 stored no notes.
+"""
 
 from __future__ import annotations
 
 import json
-from contextlib import suppress
+from collections import deque
+from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
+from datetime import datetime
 from functools import lru_cache
+from itertools import product
+from numbers import Number
 from typing import Any
 
 from pydantic import BaseModel, TypeAdapter, ValidationError
-from pydantic_core import to_json
+from pydantic_core import to_json, to_jsonable_python
 
+from outbox_core.common.ids import is_object_id
 from outbox_core.common.user_code import catchable
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.steps.plain import from_plain, to_plain
+
+_Path = tuple[str | tuple[object], ...]
+"""The way to a part of a result: names of fields, and keys or indexes, each in a tuple of its own."""
 
 _cached_adapter = lru_cache(maxsize=1_000)(TypeAdapter)
 
+_FORMS = list(product(("", "exclude_defaults", "exclude_unset"), ("json", "python"), ("names", "aliases", "by_name")))
+"""The ways to store a result, best first. Defaults are stored if they are valid, so that every run sees the same."""
+
 
 class ResultType:
-    """Converts a step's result to JSON values and back. All methods raise InvalidInputError."""
+    """Converts a step's result to plain data and back. All methods raise InvalidInputError."""
 
     def __init__(self, kind: Any) -> None:
         try:
@@ -27,42 +48,124 @@ class ResultType:
         except catchable():  # Building a schema runs user code.
             raise InvalidInputError(f"step.using: pydantic cannot validate the result_type {kind!r:.80}") from None
 
-    def dump(self, label: str, value: object) -> object:
-        """Return the JSON form of a result, if later runs can load that."""
+    def dump(self, label: str, value: object) -> tuple[object, dict[str, Any]]:
+        """Return a result's plain data and notes, in the first form from which it comes back equal."""
         try:
             valid = self._adapter.validate_python(value)
-            for by_alias in (False, True):  # A model may accept its fields' names, their aliases or both.
-                text = self._adapter.dump_json(valid, by_alias=by_alias, round_trip=True)
-                with suppress(ValidationError):
-                    if _is_same(self._adapter.validate_json(text), valid):
-                        return json.loads(text)
+            given = dict(_parts(valid))
         except catchable() as error:  # Validators and serializers are user code.
             raise _misfit(label, error) from None
+        problems = []
+        for form in _FORMS:
+            try:
+                stored, notes = self._dump(valid, *form)
+                loaded = dict(_parts(self._load(stored, notes)))
+                changed = _first_change(loaded, given)
+            except catchable() as error:  # As above.
+                problems.append(_reason(error))
+                continue
+            if changed is None:
+                marks = _fields_set_changes(loaded, given)
+                return stored, notes | ({"fields_set": marks} if marks else {})
+            problems.insert(0, f"{'.'.join(one for one in changed if isinstance(one, str)) or 'the value'} differs")
         raise InvalidInputError(
-            f"step {label!r}: its result would come back changed from the JSON of its result_type, "
-            "for example because a field is secret, is excluded or has an alias only for one direction"
+            f"step {label!r}: its result would come back changed from its result_type ({problems[0]}). That happens "
+            "to a secret, excluded or private field, to a value that its validator changes again, and to an object "
+            "whose class the type does not determine, such as a subclass, or one of two like models without a Literal"
         )
 
-    def load(self, label: str, stored: object) -> Any:
-        """Return the result that has this JSON form."""
+    def load(self, label: str, stored: object, notes: Mapping[str, Any]) -> Any:
+        """Return the result that has this plain data and these notes."""
         try:
-            return self._adapter.validate_json(to_json(stored))
+            return self._load(stored, notes)
         except catchable() as error:  # As above.
             raise _misfit(label, error) from None
 
+    def _dump(self, value: object, omitted: str, mode: str, keys: str) -> tuple[object, dict[str, Any]]:
+        options: dict[str, Any] = {"by_alias": keys == "aliases", "round_trip": True, "warnings": False}
+        options |= {omitted: True} if omitted else {}
+        notes = {"by_name": True} if keys == "by_name" else {}
+        if mode == "json":
+            return json.loads(self._adapter.dump_json(value, **options)), notes
+        stored, types = to_plain(self._adapter.dump_python(value, **options), _storable)
+        return stored, {**notes, "types": types}
+
+    def _load(self, stored: object, notes: Mapping[str, Any]) -> Any:
+        options: dict[str, Any] = {"by_name": True, "by_alias": False} if notes.get("by_name") else {}
+        if "types" in notes:
+            value = self._adapter.validate_python(from_plain(stored, notes["types"]), strict=False, **options)
+        else:
+            value = self._adapter.validate_json(to_json(stored), **options)
+        marks = {path: (added, removed) for added, removed, paths in notes.get("fields_set", ()) for path in paths}
+        for path, part in _parts(value) if marks else ():
+            if isinstance(part, BaseModel) and (mark := marks.get(_text(path))):
+                part.model_fields_set.update(mark[0])
+                part.model_fields_set.difference_update(mark[1])
+        return value
+
+
+def _storable(value: object) -> object:
+    """Convert what the task's serializer could not store, such as an enum or a URL."""
+    return value if type(value) in {str, bytes, float} or is_object_id(value) else to_jsonable_python(value)
+
+
+def _parts(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
+    """Yield a value and everything in it. A private attribute with a factory, such as a lock, is always made anew."""
+    yield path, value
+    inner: Mapping[Any, Any] = {}
+    if isinstance(value, BaseModel):
+        declared = value.__private_attributes__
+        private = value.__pydantic_private__ or {}
+        inner = {
+            **{name: vars(value).get(name) for name in type(value).model_fields},
+            **{(name,): item for name, item in (value.model_extra or {}).items()},
+            **{name: private.get(name) for name in declared if declared[name].default_factory is None},
+        }
+    elif is_dataclass(value) and not isinstance(value, type):
+        inner = {one.name: getattr(value, one.name) for one in fields(value)}
+    elif isinstance(value, Mapping):
+        inner = {(key,): item for key, item in value.items()}
+    elif isinstance(value, set | frozenset):
+        inner = {(item,): item for item in value}
+    elif isinstance(value, list | tuple | deque):
+        inner = {(index,): item for index, item in enumerate(value)}
+    for key, item in inner.items():
+        yield from _parts(item, (*path, key))
+
+
+def _text(path: _Path) -> str:
+    return "".join(f".{one}" if isinstance(one, str) else f"[{one[0]!r}]" for one in path)
+
+
+def _first_change(loaded: Mapping[_Path, Any], given: Mapping[_Path, Any]) -> _Path | None:
+    """Return the path of the first part that differs, or None if the two results are equal."""
+    for path, part in given.items():
+        if path not in loaded or not _is_same(loaded[path], part):
+            return path
+    return next((path for path in loaded if path not in given), None)
+
 
 def _is_same(loaded: Any, given: Any) -> bool:
-    """Compare the fields that the loaded value has. Private attributes and the fields of a subclass do not count."""
-    if isinstance(loaded, BaseModel) or is_dataclass(loaded):
-        names = dict(loaded) if isinstance(loaded, BaseModel) else [one.name for one in fields(loaded)]
-        return isinstance(given, type(loaded)) and all(
-            _is_same(getattr(loaded, one), getattr(given, one)) for one in names
-        )
-    if isinstance(loaded, list | tuple) and isinstance(given, list | tuple):
-        return len(loaded) == len(given) and all(map(_is_same, loaded, given))
-    if isinstance(loaded, dict) and isinstance(given, dict):
-        return loaded.keys() == given.keys() and all(_is_same(loaded[key], given[key]) for key in loaded)
-    return bool(loaded == given) or repr(loaded) == repr(given) == "nan"
+    """Compare two parts, apart from what they contain."""
+    if isinstance(given, BaseModel) or is_dataclass(given):
+        origin = getattr(given, "__pydantic_generic_metadata__", {}).get("origin")
+        return type(loaded) in {type(given), origin}
+    for kind in (Mapping, set | frozenset, list, tuple, deque):
+        if isinstance(given, kind):
+            return isinstance(loaded, kind)
+    if isinstance(loaded, datetime) and isinstance(given, datetime):  # In a repeated hour, `==` is always false.
+        return loaded.isoformat() == given.isoformat() or loaded == given
+    return bool(loaded == given) or (isinstance(given, Number) and repr(loaded) == repr(given))  # NaN
+
+
+def _fields_set_changes(loaded: Mapping[_Path, Any], given: Mapping[_Path, Any]) -> list[list[Any]]:
+    """Return the note `fields_set`. Models that need the same change share an entry, to keep long lists small."""
+    paths: dict[tuple[frozenset[str], frozenset[str]], list[str]] = {}
+    for path, part in loaded.items():
+        if isinstance(part, BaseModel) and part.model_fields_set != given[path].model_fields_set:
+            has, needs = frozenset(part.model_fields_set), frozenset(given[path].model_fields_set)
+            paths.setdefault((needs - has, has - needs), []).append(_text(path))
+    return [[sorted(added), sorted(removed), found] for (added, removed), found in paths.items()]
 
 
 def _is_hashable(kind: object) -> bool:
@@ -74,9 +177,12 @@ def _is_hashable(kind: object) -> bool:
 
 
 def _misfit(label: str, error: Exception) -> InvalidInputError:
+    return InvalidInputError(f"step {label!r}: its result does not fit result_type ({_reason(error)})")
+
+
+def _reason(error: Exception) -> str:
     """Name the field and the rule, but not the value, which may be a secret."""
-    reason = type(error).__name__
-    if isinstance(error, ValidationError):
-        first = error.errors()[0]
-        reason = f"{'.'.join(map(str, first['loc'])) or 'the value'}: {first['type']}"
-    return InvalidInputError(f"step {label!r}: its result does not fit result_type ({reason})")
+    if not isinstance(error, ValidationError):
+        return type(error).__name__
+    first = error.errors()[0]
+    return f"{'.'.join(map(str, first['loc'])) or 'the value'}: {first['type']}"

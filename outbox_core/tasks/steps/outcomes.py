@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.tasks.canvas.parts import encoded_cause, results_of
 from outbox_core.tasks.steps.calls import flattened, is_group_call
 from outbox_core.tasks.steps.errors import decode_errors
-from outbox_core.tasks.steps.values import decode_with_notes, encode_call_result
+from outbox_core.tasks.steps.plain import from_plain
+from outbox_core.tasks.steps.values import OWN_TYPES, TYPED, decode_with_notes, encode_call_result
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -31,11 +32,11 @@ def encode_outcomes(app: Any, serializer: str, step: StoredStep, chord: Chord, t
     return encode_call_result(app, serializer, step, results if is_group else results[0], tenant_id, errors=errors)
 
 
-def decode_result(app: Any, serializer: str, text: str) -> Any:
-    """Decode a step's value, and put any errors of its called tasks in their places."""
+def decode_result(app: Any, serializer: str, text: str) -> tuple[Any, dict[str, Any]]:
+    """Return a step's value, with any errors of its called tasks in their places, and the notes of its result type."""
     value, notes = decode_with_notes(app, serializer, text)
     if not notes.get("errors"):
-        return value
+        return from_plain(value, notes.get(OWN_TYPES, {})), notes.get(TYPED, {})
     results = [value]
     paths, texts = zip(*notes["errors"], strict=True)
     for (*outer, last), error in zip(paths, decode_errors(app, serializer, texts), strict=True):
@@ -43,7 +44,7 @@ def decode_result(app: Any, serializer: str, text: str) -> Any:
         for index in outer:
             inner = inner[index]
         inner[last] = error
-    return results[0]
+    return results[0], {}
 
 
 def eager_result(signature: Any) -> Any:

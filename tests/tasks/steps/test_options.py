@@ -1,7 +1,6 @@
 """`self.step.using`: a step's own retries and result type, and the errors that nothing retries."""
 
 import asyncio
-import math
 from collections import defaultdict
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -362,7 +361,7 @@ def test_a_field_with_an_alias_keeps_its_value(bank, value):
 
 @pytest.mark.parametrize(
     ("kind", "value"),
-    [(Report, {"pages": "hunter2"}), (Login, {"token": "hunter2"}), (Partial, {"note": "a"}), (float | None, math.inf)],
+    [(Report, {"pages": "hunter2"}), (Login, {"token": "hunter2"}), (Partial, {"note": "a"})],
 )
 def test_a_result_that_would_not_come_back_fails_the_task_once(bank, kind, value):
     code = lambda_task(lambda step: step.using(result_type=kind).run("scan", lambda: bank.request("scan", 0) and value))
