@@ -17,7 +17,7 @@ import click
 from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictStr, ValidationError
 
 from outbox_core.cli.backfill import backfill
-from outbox_core.cli.opening import load_handlers, opened, subscription_tenant, warn_if_unknown_tenant
+from outbox_core.cli.opening import celery_app, load_handlers, opened, subscription_tenant, warn_if_unknown_tenant
 from outbox_core.cli.options import declared_or_tenant_option, stacked, tenant_command
 from outbox_core.cli.output import print_json, print_result, print_table
 from outbox_core.common.ids import ALL_TENANTS
@@ -366,9 +366,10 @@ def _require_bot(outbox: Outbox, sub: Subscription) -> None:
     load_handlers(outbox)
     if not check_handler(sub, outbox.tasks):
         available = ", ".join(sorted(bot.bot_id for bot in registry)) or "none: OUTBOX_BOTS names no module"
+        with_app = "for those of your app, use `celery -A APP outbox`; " if celery_app() is None else ""
         raise InvalidInputError(
             f"unknown task or bot {sub.bot_id!r}; available: {available} "
-            "(for those of your app, use `celery -A APP outbox`; if only workers define it, pass --allow-unknown-bot)"
+            f"({with_app}if only workers define it, pass --allow-unknown-bot)"
         )
 
 

@@ -215,7 +215,12 @@ class DurableTask(Task):
         """The transaction of a running transactional task, with `database`, `session` and `append`."""
         transaction = current_transaction.get()
         if not isinstance(transaction, OutboxTransaction):
-            raise _UnavailableError(f"task {self.name} has no transaction; declare it with transactional=True")
+            advice = (
+                "it has one only while its body runs, and only if it was called with delay() or apply()"
+                if self.transactional
+                else "declare it with transactional=True"
+            )
+            raise _UnavailableError(f"task {self.name} has no transaction; {advice}")
         return transaction
 
     @_Default

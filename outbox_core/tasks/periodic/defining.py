@@ -101,8 +101,8 @@ def _durable_task(app: Any, signature: Any) -> Any:
     if task is None and (signature.options.get("durable") or is_selected(app, signature.task)):
         return remote_task(app, signature.task)
     if not is_durable(task):
-        problem = "is not imported" if task is None else "is not durable"
-        raise InvalidInputError(f"task {signature.task} {problem}; give it base=DurableTask, or list it in install()")
+        problem = "is not imported; import it" if task is None else "is not durable; give it base=DurableTask"
+        raise InvalidInputError(f"task {signature.task} {problem}, or list it in install()")
     return task
 
 

@@ -86,6 +86,11 @@ REVOKED = Dropped(DropReason.REVOKED)
 
 _logger = logging.getLogger("outbox.run")
 
+_RETURNED_COROUTINE = (
+    "the task returned a coroutine; define it with `async def` and await that coroutine or, if it is async already, "
+    "use functools.wraps in its decorator"
+)
+
 
 class Attempt:
     """One run of a task. Its body decides the outcome, whatever the result backend and the handlers then do.
@@ -400,7 +405,7 @@ class Attempt:
                     self._steps.output.require_stored()
                 if inspect.iscoroutine(self._result):
                     self._result.close()
-                    raise InvalidInputError("the task returned a coroutine; use functools.wraps in its decorator")
+                    raise InvalidInputError(_RETURNED_COROUTINE)
                 if self._retry.call is not None:  # After `retry(throw=False)`, or a caught Retry.
                     raise Retry
                 if self._check.has_seen_revocation and not self._state.is_replacing:

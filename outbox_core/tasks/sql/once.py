@@ -36,7 +36,12 @@ if TYPE_CHECKING:
 
 def require_session(within: object, *, is_async: bool) -> object:
     """Return the SQL session of the current transaction, or raise InvalidInputError."""
-    if not is_sql_session(within):
+    if within is not None and not is_sql_session(within):
+        raise InvalidInputError(
+            "run_once needs a PostgreSQL transaction, but its session or the open transaction is of another kind; "
+            "on MongoDB, use `self.step.transaction` or a transactional task instead"
+        )
+    if within is None:
         raise InvalidInputError(
             "run_once needs a PostgreSQL transaction: pass session=, or call it inside `outbox.using(session)` "
             "or Django's `transaction.atomic()` on the outbox's PostgreSQL database"
@@ -74,10 +79,10 @@ def use_for(
         request = eager_task.request
         receipt = _eager_receipt(name, session, eager_task, own_arguments)
         return Use(receipt, uses_of(request), runtime.checks, eager_task.name, request.id, call)
-    raise InvalidInputError(
-        "run_once works only in a running durable task or bot; call the task with `delay()`, "
-        "and start a thread's function with `contextvars.copy_context().run`"
-    )
+    advice = "call the task with `delay()`, and start a thread's function with `contextvars.copy_context().run`"
+    if (task := _worker_task()) and current_attempt.get() is None:
+        advice = f"{task.name} runs from a broker message, so make it durable where it is defined and where it is sent"
+    raise InvalidInputError(f"run_once works only in a running durable task or bot; {advice}")
 
 
 def _stored_receipt(
@@ -168,9 +173,13 @@ def _running_effect(calls: Sequence[BatchCall]) -> Effect | None:
     return effects[0]
 
 
-def _eager_task() -> Any:
+def _worker_task() -> Any:
     celery = sys.modules.get("celery")
-    task = celery.current_app.current_worker_task if celery else None
+    return celery.current_app.current_worker_task if celery else None
+
+
+def _eager_task() -> Any:
+    task = _worker_task()
     return task if task is not None and task.request.is_eager else None
 
 

@@ -359,7 +359,10 @@ def _log_of(task: Any) -> StepLog:
     attempt = current_attempt.get()
     caller = calling_task(task.app) or (attempt.task if attempt else None)
     if task.transactional or getattr(caller, "transactional", False):
-        raise _NoStepsError(f"task {task.name}: a transactional task has no steps; use self.step.transaction")
+        raise _NoStepsError(
+            f"task {task.name}: a transactional task has no steps; remove transactional=True from "
+            f"{(task if task.transactional else caller).name}, and then use self.step.transaction for its writes"
+        )
     if task.outbox_flow.batch or running_batch.get() is not None:
         raise _NoStepsError(
             f"task {task.name}: a batch task has no steps, because each of its calls has its own outcome"
@@ -370,6 +373,11 @@ def _log_of(task: Any) -> StepLog:
     if request.is_eager:
         log: StepLog = vars(request).setdefault("_outbox_steps", StepLog(task, request.id))
         return log
+    if attempt is None and not is_durable(caller):
+        raise ConfigurationError(
+            f"task {task.name} has steps, but the ordinary task {caller.name} has called it as a function; "
+            f"call it with delay(), or make {caller.name} durable"
+        )
     if attempt is None:
         raise ConfigurationError(
             f"task {task.name} has steps, but it is running from a broker message; "

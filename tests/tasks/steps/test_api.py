@@ -401,9 +401,12 @@ def test_tasks_that_cannot_store_steps_say_why(app, timed, kit):
         timed._task("ordinary", body, base=Task).apply(throw=True)
     timed._task("atomic", body, transactional=True).delay()
     kit.drain_and_run_all()
-    kit.assert_dead("atomic", says="use self.step.transaction")
+    kit.assert_dead("atomic", says="remove transactional=True from atomic, and then use self.step.transaction")
     traced = build_tracer("sent", timed._task("sent", body), app=app)("id", (), {}, {"id": "id", "delivery_info": {}})
     assert "running from a broker message" in str(traced.info.retval)
+    outer = timed._task("outer", lambda _self: app.tasks["sent"](), base=Task)
+    traced = build_tracer("outer", outer, app=app)("id", (), {}, {"id": "id", "delivery_info": {}})
+    assert "the ordinary task outer has called it as a function" in str(traced.info.retval)
     assert timed._task("own", lambda self: self.step, step=5).apply().get() == 5
 
 
