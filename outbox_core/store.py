@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
-    from outbox_core.tasks.canvas.unreached import UnreachedStore
     from outbox_core.tasks.data import TaskData
     from outbox_core.tasks.output.flushing import Flusher
     from outbox_core.tasks.output.model import OutputStore
@@ -565,3 +564,22 @@ class AuditLog(Protocol):
 
     def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
         """Return the subjects in `among` that have a record with one of `codes`."""
+
+
+class UnreachedStore(Protocol):
+    """The tasks that canvases will call later, in all tenants. Each method can be repeated after a TransientError."""
+
+    def holders(self) -> Sequence[StoredEffect]:
+        """Return the unfinished and failed calls of STORE_CALLS, which hold the later members of wide groups."""
+
+    def planned(self, task_ids: Collection[str]) -> set[str]:
+        """Return the ids that may follow an unfinished or failed task or chord. In doubt, an id is included."""
+
+    def keep_revoked(self, keys: Sequence[str]) -> None:
+        """Store revocations that do not expire until a review ends them."""
+
+    def due_revocations(self, limit: int) -> Sequence[str]:
+        """Return the keys of up to `limit` of those revocations that are due for a review."""
+
+    def review_revocations(self, kept: Sequence[str], ended: Sequence[str]) -> None:
+        """Postpone the next review of some due revocations, and let the others expire."""

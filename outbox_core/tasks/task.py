@@ -59,7 +59,7 @@ from outbox_core.tasks.threads import call_as_run, value_in_run
 from outbox_core.telemetry.context import bound
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from outbox_core.engine.limits.store.holds import HoldTime
     from outbox_core.events.subscriptions import Subscription
@@ -79,8 +79,8 @@ mapped_task: ContextVar[Task | None] = ContextVar("mapped", default=None)
 _async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", default=None)
 """The running coroutine's task and request. Celery keeps them per thread, and coroutines share one."""
 
-_starting_request: ContextVar[tuple[Task, Any] | None] = ContextVar("starting_request", default=None)
-"""The running task and its request, for the threads that it starts with a copy of its context."""
+_starting_request: ContextVar[Sequence[Any]] = ContextVar("starting_request", default=())
+"""The running task and its request, for threads with a copy of its context. It is emptied when the run ends."""
 
 
 class _Default(cached_property[_T]):
@@ -205,8 +205,8 @@ class DurableTask(Task):
         running = _async_request.get()
         if running is not None and running[0] is self:
             return running[1]
-        starting = _starting_request.get()
-        if starting is not None and starting[0] is self and self.request_stack.top is None:
+        starting = tuple(_starting_request.get())
+        if starting and starting[0] is self and self.request_stack.top is None:
             return starting[1]
         return thread_request(self)
 
@@ -466,8 +466,8 @@ def outbox_of(task: Task) -> TaskMethods:
 
 def context_task() -> Any:
     """Return the task whose coroutine is running, or whose context this thread has, or None."""
-    running = _async_request.get() or _starting_request.get()
-    return running and running[0]
+    running = _async_request.get() or tuple(_starting_request.get())
+    return running[0] if running else None
 
 
 def calling_task(app: Any) -> Any:
@@ -572,9 +572,14 @@ def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., 
 
 
 def _call_with_request(task: DurableTask, function: Callable[[], _T]) -> _T:
-    request = task.request
-    with nullcontext() if request.called_directly else assigned(_starting_request, (task, request)):
+    if task.request.called_directly:
         return call_as_run(task, function)
+    starting = [task, task.request]
+    try:
+        with assigned(_starting_request, starting):
+            return call_as_run(task, function)
+    finally:
+        starting.clear()  # A copy of the context may outlast the run, and must not keep its arguments.
 
 
 def _wrap_call(cls: Any) -> None:

@@ -45,7 +45,8 @@ def find_unstored(  # noqa: PLR0911 - one for each place
 
     It may reach MongoDB meanwhile, so read it there again if this returns None.
     """
-    from outbox_core.tasks.canvas.unreached import held_members  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.engine.mongo.features import UnlessIndexIsPending  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.tasks.canvas.unreached import held_members  # noqa: PLC0415 - as above
 
     def among(calls: Iterable[MadeCall]) -> MadeCall | None:
         return next((call for call in calls if task_id in call.ids and tenant_id in {None, call.tenant_id}), None)
@@ -62,8 +63,9 @@ def find_unstored(  # noqa: PLR0911 - one for each place
             return Unstored(Waits.FOR_RELAY, call)
     if rows_wait([text_of_call(task_id, tenant_id)]):
         return Unstored(Waits.FOR_RELAY, MadeCall(tenant_id or "", (task_id,)))
-    if planned := _planned(store, task_id, tenant_id):
-        return planned
+    with UnlessIndexIsPending():
+        if planned := _planned(store, task_id, tenant_id):
+            return planned
     call = among(map(MadeCall.of, held_members(store)))
     return call and Unstored(Waits.IN_CANVAS, call)
 

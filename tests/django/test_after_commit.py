@@ -57,3 +57,29 @@ def test_an_outage_after_the_commit_is_logged_and_raised(shop, sqlite):
     assert "raised; orders: 1" in output
     assert "may be lost" in output
     assert "orders.note" in output
+
+
+LOOKUPS = """
+import jobs
+from django.db import transaction
+from outbox_core.errors import EffectNotFoundError
+outbox = jobs.note.app.outbox
+for rolls_back in (False, True):
+    with transaction.atomic():
+        result = jobs.note.delay("looked up")
+        print("inside:", outbox.task(result.id).task.state, outbox.output_page(result.id).has_ended)
+        transaction.set_rollback(rolls_back)
+    try:
+        print("after:", outbox.task(result.id).task.state, outbox.progress(result.id).state)
+    except EffectNotFoundError:
+        print("after: unknown")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("database", ["sqlite", "postgresql"])
+def test_a_call_is_found_in_its_block_and_not_after_a_rollback(shop, sqlite, database):
+    options = {"settings": sqlite} if database == "sqlite" else {}
+    shop.manage("migrate", **options)
+    lines = [line for line in shop.shell(LOOKUPS, **options).splitlines() if line.startswith(("inside", "after"))]
+    assert lines == ["inside: waiting False", "after: waiting waiting", "inside: waiting False", "after: unknown"]

@@ -10,6 +10,7 @@ from outbox_core.common.redaction import redact_text, redact_value, without_valu
 from outbox_core.engine.keys.staged import RELAYED
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.operations.explain.steps import describe_steps
 from outbox_core.operations.tasks.lookup import find_task, with_all_steps
 from outbox_core.tasks.display import hidden_in, hidden_in_task, hides_arguments, json_text, one_line
@@ -48,7 +49,9 @@ class TaskProgress(NamedTuple):
 
 def task_progress(store: Store, task_id: str, tenant_id: str | None) -> TaskProgress:
     """Read a task's progress. Raises EffectNotFoundError or InvalidInputError."""
-    found = store.workflows.progress(tenant_id, [task_id], _FIELDS) if is_event_id(task_id) else ()
+    found: Sequence[StoredEffect] = ()
+    with UnlessIndexIsPending():  # No worker may have created the indexes yet.
+        found = store.workflows.progress(tenant_id, [task_id], _FIELDS) if is_event_id(task_id) else ()
     if len(found) != 1 or found[0].outcome == RELAYED:  # It may be a merged call, a match or an effect id.
         whole = find_task(store, task_id, tenant_id)
         found = store.workflows.progress(whole.tenant_id, [whole.task_id], _FIELDS) or [whole]

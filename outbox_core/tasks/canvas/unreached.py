@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from datetime import timedelta
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import split_key
 from outbox_core.engine.model.chunks import joined, listed_chunks
@@ -12,32 +12,13 @@ from outbox_core.engine.model.states import State
 from outbox_core.tasks.canvas.batches import held_calls
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Collection, Iterator
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import Store
 
 _REVIEW_PAGE = 10_000
-
-
-class UnreachedStore(Protocol):
-    """Reads and writes for the tasks of all tenants. Each may raise TransientError, and can be repeated."""
-
-    def holders(self) -> Sequence[StoredEffect]:
-        """Return the unfinished and failed calls of STORE_CALLS, which hold the later members of wide groups."""
-
-    def planned(self, task_ids: Collection[str]) -> set[str]:
-        """Return the ids that may follow an unfinished or failed task or chord. In doubt, an id is included."""
-
-    def keep_revoked(self, keys: Sequence[str]) -> None:
-        """Store revocations that do not expire until a review ends them."""
-
-    def due_revocations(self, limit: int) -> Sequence[str]:
-        """Return the keys of up to `limit` of those revocations that are due for a review."""
-
-    def review_revocations(self, kept: Sequence[str], ended: Sequence[str]) -> None:
-        """Postpone the next review of some due revocations, and let the others expire."""
 
 
 def members_held_by(store: Store, holder: StoredEffect) -> list[NewTask]:
