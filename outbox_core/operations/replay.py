@@ -207,18 +207,18 @@ class PageSettler:
         for caller in callers:
             seen: set[str] = set()
             running: list[str] = []
-            ids = set(_called_tasks(caller, positions))
+            ids = set(_called_tasks(self._store, caller, positions))
             while ids:
                 seen |= ids
                 children = [one for one in effects.relatives(sorted(ids), transaction) if one.members]
                 effects.discard(transaction, [one.effect_id for one in children], request)
                 effects.cancel_many(transaction, [one.effect_id for one in children], request)
-                if with_undo := [one.task_id for one in children if one.has_undo]:
+                if with_undo := [one.task_id for one in children if one.has_undo or one.is_unfinished]:
                     for task in effects.relatives(with_undo, transaction):
                         effects.enqueue(undoing.start_if_due(task, task.queue, ()), transaction)
                 permits += filter(None, (one.lasting_permit for one in children))
                 running += [one.task_id for one in children if one.state == State.CLAIMED or one.is_continued]
-                ids = {task_id for one in children for task_id in _called_tasks(one, ())} - seen
+                ids = {task_id for one in children for task_id in _called_tasks(self._store, one, ())} - seen
             if calls := revoking(self._runtime.entropy, caller.tenant_id, caller.queue, running):
                 effects.enqueue(calls, transaction)
         return permits
@@ -257,10 +257,12 @@ class PageSettler:
         return SettleReport(settled=int(settled), taken=int(not settled))
 
 
-def _called_tasks(task: StoredEffect, positions: Sequence[int]) -> list[str]:
+def _called_tasks(tenant: TenantStore, task: StoredEffect, positions: Sequence[int]) -> list[str]:
     """Return the ids of a task's replacement and unsuccessful calls: all, or those at these `positions`."""
     wanted = set(map(str, positions))
-    steps = [step for position, step in task.steps.items() if not wanted or position in wanted]
+    steps = [
+        step for position, step in with_paged_steps(tenant, task).steps.items() if not wanted or position in wanted
+    ]
     children = [task_id for step in (*steps, *task.set_aside_steps) for task_id in step.children]
     return [*children, *task.replaced_by]
 

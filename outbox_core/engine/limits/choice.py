@@ -167,7 +167,7 @@ def choose(calls: Sequence[Candidate], wanted: int) -> Choice:
     for call in calls:
         if len(chosen) < wanted and _take(call, call.limits, taken):
             chosen.append(call)
-    asked = {call.limits[0].key for call in chosen}
+    asked = {call.limits[0].key for call in chosen if call.limits[0].has_permits}
     others = [call for call in calls if call not in chosen and call.limits[0].key in asked]
     return Choice(chosen, [call for call in others if _take(call, call.limits[1:], taken)])
 

@@ -40,18 +40,23 @@ class Permits:
         for call in offered:
             first[call.limits[0]].append(call)
         self._request(first, Counter(call.limits[0] for call in choice.chosen), wanted)
-        winners = [call for call in offered if call in self._granted[call.limits[0]]]
+        winners = [call for call in offered if self._is_granted(call, call.limits[0])]
         others: dict[QueueLimit, list[Candidate]] = defaultdict(list)
         for call in winners:
             for limit in call.limits[1:]:
                 others[limit].append(call)
-        if others:
-            self._request(others, {limit: len(calls) for limit, calls in others.items()}, wanted)
-        return [call for call in winners if all(call in self._granted[limit] for limit in call.limits)]
+        self._request(others, {limit: len(calls) for limit, calls in others.items()}, wanted)
+        return [call for call in winners if all(self._is_granted(call, limit) for limit in call.limits)]
+
+    def _is_granted(self, call: Candidate, limit: QueueLimit) -> bool:
+        return not limit.has_permits or call in self._granted[limit]
 
     def _request(
         self, offered: Mapping[QueueLimit, Sequence[Candidate]], counts: Mapping[QueueLimit, int], wanted: int
     ) -> None:
+        offered = {limit: calls for limit, calls in offered.items() if limit.has_permits}
+        if not offered:
+            return
         requests = {}
         for limit, calls in offered.items():
             count = counts[limit]

@@ -122,6 +122,25 @@ class Quota:
         return f"{text} {scope}" if text else "unlimited"
 
 
+class HoldOnly(Quota):
+    """A lasting limit as it applies to the calls that have its permits. Only a hold stops them, and they take none."""
+
+    __slots__ = ()
+
+    @property
+    def is_lasting(self) -> bool:
+        """False, because the calls are counted already."""
+        return False
+
+    def changed(self, values: Mapping[str, Any]) -> Quota:  # noqa: ARG002 - as in Quota
+        """Ignore an override, which stops no call in progress."""
+        return self
+
+    def text(self) -> str:
+        """Describe it for an operator."""
+        return "whose permit it has"
+
+
 def limit_name(key: str) -> str:
     """Return the name by which operators know the limit with a `Quota.key`."""
     return key.removeprefix(LASTING).removeprefix(SHARED)

@@ -55,7 +55,7 @@ def new_tickets(waiting: Sequence[Candidate], started: Sequence[Candidate]) -> d
 
 def _groups_to_reserve(call: Candidate, started: Sequence[Candidate]) -> list[list[QueueLimit]]:
     """Return the limiters in which others overtake a call: those of its tenant and keys, the whole ones, or both."""
-    limits = [limit for limit in call.limits if not limit.is_slots]
+    limits = [limit for limit in call.limits if limit.has_permits and not limit.is_slots]
     blocker = call.blocker()
     is_held = any(limit.limiter.held_until > limit.limiter.now for limit in limits)
     if len(limits) <= 1 or blocker is None or is_held or call.behind:

@@ -18,6 +18,7 @@ from outbox_core.engine.limits.limiters import (
     PermitRequest,
     WaitingQueue,
 )
+from outbox_core.engine.limits.quotas import HoldOnly
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -63,7 +64,11 @@ class QueueLimit:
         self.tenant_id = ref.tenant_id
         self.key = ref.key
         self.is_slots = quota.key == TENANT_LIMIT
+        self.has_permits = not isinstance(quota, HoldOnly)
+        """Whether the queue's calls take permits from it. Otherwise its turns and tickets do not concern them."""
         stored = survey.limiters[self.key]
+        if not self.has_permits:
+            stored = Limiter(now=stored.now, granted_at=stored.now, held_until=stored.held_until)
         rows = survey.permitted
         self._ended = [permit for permit in stored.permits if permit.has_ended(rows.get(permit.effect_id), stored.now)]
         self.was_asked = False

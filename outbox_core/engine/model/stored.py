@@ -675,6 +675,16 @@ class StoredEffect:
         return stored_text(self.document, "undone_by")
 
     @property
+    def kept_by(self) -> str:
+        """The id of the call of `outbox.undo` that keeps its permit and key while its called tasks end, or ""."""
+        return stored_text(self.document, "kept_by")
+
+    @property
+    def lacked_key(self) -> bool:
+        """Whether it had undos, and was cancelled while it waited for its ordering key."""
+        return self.document.get("lacked_key") is True
+
+    @property
     def undo_reports(self) -> list[Part]:
         """The reports to its chords, which that call makes when it ends."""
         return [

@@ -104,7 +104,7 @@ class OutcomeWriter:
         if len({one.job.effect.effect_id for one in uncommitted}) < len(uncommitted):
             raise ClaimLostError("this worker lost an effect and claimed it again, so it has two outcomes")
         checks: Mapping[tuple[str, str], NewTask] = {}
-        if any(one.follow_ons or self._runtime.needs_transaction(one) for one in uncommitted):
+        if any(one.follow_ons or _may_leave_calls(one) or self._runtime.needs_transaction(one) for one in uncommitted):
             checks = self._write_in_transaction(uncommitted)
         elif uncommitted and (with_undo := self._write_plain(uncommitted, had_conflict=had_conflict)):
             self._write_in_transaction(with_undo)
@@ -284,6 +284,15 @@ def _may_leave_signals(finished: Finished) -> bool:
     return may_have_signals and not finished.is_without_signals and finished.settlement.edge.target is State.DONE
 
 
+def _may_leave_calls(finished: Finished) -> bool:
+    """Return whether a workflow ends as revoked, and may be waiting for called tasks; see `Undoing`."""
+    job = finished.job
+    if finished.settlement.outcome != DropReason.REVOKED or job.effect.call is None:
+        return False
+    steps = job.effect.call.workflow.steps.values() if job.effect.call.workflow else ()
+    return job.result.has_steps or any(step.children and not step.has_result for step in steps)
+
+
 def _claims(finished: Sequence[Finished]) -> Claims:
     settlements = {one.job: one.settlement for one in finished}
     return [(claim, {job.effect.effect_id: settlements[job] for job in jobs}) for claim, jobs in by_claim(settlements)]
@@ -325,7 +334,8 @@ def _depends_on_document(finished: Finished, marked: Marked) -> bool:
     """Return whether a task may have to be undone, or may have been stopped only by its deadline."""
     effect = finished.job.effect
     may_be_overdue = effect.effect_id in marked.revoked and bool(effect.call and effect.call.deadline_at)
-    return may_be_overdue or (effect.effect_id in marked.with_undo and finished.settlement.is_unsuccessful_end)
+    may_be_undone = effect.effect_id in marked.with_undo and finished.settlement.is_unsuccessful_end
+    return may_be_overdue or may_be_undone or _may_leave_calls(finished)
 
 
 def frees_permit(runtime: EngineRuntime, job: Job) -> bool:

@@ -235,10 +235,19 @@ class EffectWriter(Protocol):
     ) -> Sequence[StoredEffect]:
         """Return tasks' names, and the stored fields that link them to their chords, calls, replacements and undos."""
 
-    def mark_undone(self, transaction: Transaction, effect_id: str, undo_id: str, parts: Sequence[Part] = ()) -> None:
+    def mark_undone(
+        self,
+        transaction: Transaction,
+        effect_id: str,
+        undo_id: str,
+        parts: Sequence[Part] = (),
+        *,
+        only_keeps: bool = False,
+    ) -> None:
         """Keep a task that has ended from running again, and free its ordering key.
 
         `undo_id` is the call that undoes it, and `parts` are the reports to its chords, which that call will make.
+        If that call `only_keeps` the task's permit and keys, the task may run again later.
         """
 
     def settle_with_calls(

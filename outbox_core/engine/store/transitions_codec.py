@@ -16,9 +16,10 @@ from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.model.chunks import chunk_ids
 from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS, OVERDUE
 from outbox_core.engine.model.effect import RESTORED, TASK
-from outbox_core.engine.model.outcomes import DoneAfter, DropReason
+from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, DoneAfter, DropReason
 from outbox_core.engine.model.states import (
     BLOCK,
+    CANCEL,
     CRASHED,
     KILLED,
     PASS_OVER,
@@ -198,7 +199,7 @@ def edge_update(
     not_before = _not_before(edge, values)
     if not_before is not None:
         fields["not_before"] = not_before
-    fields |= _flags(edge) | _ordering(edge) | _start_mark(edge) | _interruption(edge, values)
+    fields |= _flags(edge) | _ordering(edge, values) | _start_mark(edge) | _interruption(edge, values)
     fields |= _unused_claim(edge, values) | _unparking(edge)
     if edge is RENEW:  # A renewal that changes nothing is no write, so it does not abort a step's transaction.
         fields["updated_at"] = {"$cond": [{"$gt": [not_before, "$not_before"]}, NOW, "$updated_at"]}
@@ -399,7 +400,7 @@ def _reclaim(values: TransitionValues) -> dict[str, Any]:
     }
 
 
-def _ordering(edge: Edge) -> dict[str, Any]:
+def _ordering(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     """Return the fields with which an effect acquires or frees its ordering key; see `Edge`."""
     changed = {"key_changed": {"$cond": ["$ordering_key", True, "$$REMOVE"]}}
     if edge is UNBLOCK:
@@ -409,6 +410,10 @@ def _ordering(edge: Edge) -> dict[str, Any]:
         return {**changed, "state": {"$cond": [waits, State.BLOCKED.value, edge.target.value]}}
     if edge.target is State.FAILED:
         return {**changed, "key_held": {"$cond": ["$dead_blocks", "$key_held", "$$REMOVE"]}}
+    if edge is CANCEL or values.outcome in CANCELLED_OUTCOMES:  # Its undo must know whether it takes the key over.
+        has_left_key = {"$or": ["$key_held", {"$eq": ["$state", State.FAILED.value]}]}
+        lacks_key = {"$and": ["$has_undo", "$ordering_key", {"$not": [has_left_key]}]}
+        changed["lacked_key"] = {"$cond": [lacks_key, True, "$$REMOVE"]}
     return {**changed, "key_held": "$$REMOVE"} if edge.target is State.DONE else {}
 
 

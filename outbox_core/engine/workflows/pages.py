@@ -10,7 +10,6 @@ knows nothing of pages.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.workflows.steps import PageRange
@@ -36,19 +35,19 @@ def is_enough_for_page(steps: Mapping[int, StoredStep]) -> bool:
 def movable_steps(steps: Mapping[int, StoredStep], needed: Container[StepKey], now: datetime) -> dict[int, int]:
     """Return the positions of the steps that can be moved, each with that of the step which is to list it.
 
-    A step stays if it is `needed`, has taken a signal, lists called tasks, has handled an error or is the last, because
-    readers of the document look for those. A caught error stays, and lists others only if an earlier step could take
-    over its list. Any other step that can still change lists none, so the step after it stays.
+    A step stays if it is `needed`, has taken a signal, has handled an error or is the last, because readers of the
+    document look for those. A caught error stays, and lists others only if an earlier step could take over its list.
+    Any other step that can still change lists none, so the step after it stays.
     """
     movable = {}
     listing = None
     last = max(steps)
     for position, step in sorted(steps.items()):
-        is_looked_for = step.key in needed or step.signal is not None or step.children or step.in_handler
+        is_looked_for = step.key in needed or step.signal is not None or step.in_handler
         if not step.is_settled(now):
-            may_list = step.caught and not step.chord_id and listing is not None
+            may_list = step.caught and listing is not None
             listing = position if may_list else None
-        elif listing is None or step.pages or is_looked_for or position == last:
+        elif listing is None or is_looked_for or position == last:
             listing = position
         else:
             movable[position] = listing
@@ -56,11 +55,16 @@ def movable_steps(steps: Mapping[int, StoredStep], needed: Container[StepKey], n
 
 
 def ranges_with_page(steps: Mapping[int, StoredStep], movable: Mapping[int, int], page_id: str) -> Ranges:
-    """Return what the steps list once the `movable` ones are in a page."""
-    moved = defaultdict(list)
-    for position, listing in movable.items():
-        moved[listing].append(position)
-    return tuple((at, (*steps[at].pages, PageRange(page_id, min(own), max(own)))) for at, own in moved.items())
+    """Return what the steps list once the `movable` ones are in a page. Those pass on their own lists."""
+    listed = {at: list(steps[at].pages) for at in movable.values()}
+    for position, at in sorted(movable.items()):
+        own = listed[at]
+        if own and own[-1].page_id == page_id and own[-1].last == position - 1:
+            own[-1] = own[-1]._replace(last=position)
+        else:
+            own.append(PageRange(page_id, position, position))
+        own += steps[position].pages
+    return tuple((at, tuple(own)) for at, own in listed.items())
 
 
 def ranges_without(steps: Mapping[int, StoredStep], removed: Container[int]) -> Ranges:

@@ -9,9 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, cast
 
+from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.work_kind import Startable, WorkKind
 from outbox_core.engine.workflows.chord_writes import Part
-from outbox_core.engine.workflows.steps import MAX_STEP_BYTES, wait_target
+from outbox_core.engine.workflows.steps import MAX_STEP_BYTES, MAX_UNDOS, wait_target
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -91,5 +92,7 @@ def resumption_of(caller: SuspendedTask | None, part: Part, now: datetime) -> Re
     used = sum(other.size for other in steps.values())
     if not is_waiting or step.children != (part.task_id,) or used + len(part.value) > MAX_STEP_BYTES:
         return None
+    if is_built_in(caller.effect.name) and len(part.value) > MAX_STEP_BYTES // (4 * MAX_UNDOS):
+        return None  # The end of the chord leaves out the result of an undo.
     at = now.replace(microsecond=now.microsecond // 1_000 * 1_000)  # As it is stored.
     return Resumption(caller, position, replace(step.with_call_value(part.value), ended_claim="", at=at))

@@ -364,6 +364,14 @@ def require_name(name: object, what: str) -> str:
     return name
 
 
+def uncounted_size(steps: Mapping[int, StoredStep]) -> int:
+    """Return the size of the first and the last result in a task's document, which no page can take.
+
+    They do not count toward MAX_STEP_BYTES, or two results of the largest size would leave no room for a third.
+    """
+    return sum(len(steps[position].value) for position in {min(steps), max(steps)}) if steps else 0
+
+
 def require_room(step: StoredStep, used: int) -> None:
     """Raise InvalidInputError if a step and the task's other steps, of total size `used`, exceed MAX_STEP_BYTES."""
     if used + step.size > MAX_STEP_BYTES:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.operations.tasks.changes import TaskAction
 from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.operations.tasks.reading import SEARCHED_ROWS
@@ -62,8 +63,8 @@ def _undone_with(tenant: TenantStore, tasks: Sequence[StoredEffect]) -> Iterator
                 yield task
             called.update(task.dependent_tasks)
             if is_undone or task.task_id in below_undone:
-                children = {one for step in (*task.steps.values(), *task.set_aside_steps) for one in step.children}
-                below_undone.update(children, task.replaced_by)
+                children = with_paged_steps(tenant, task).started_ids
+                below_undone.update(children)
                 called.update(children)
         task_ids = sorted(called - seen)
         seen.update(task_ids)

@@ -6,6 +6,8 @@ transaction. It usually slows all writes until the transaction has timed out.
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sized
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.workflows.chord_writes import ChordStarted
@@ -26,13 +28,28 @@ _KEYED_WEIGHT = 3
 """A member with a key counts this many times, because its call cannot wait in `outbox.store_calls`."""
 
 
-def require_headers_fit(app: Any, signature: Signature) -> None:
-    """Check each chord of a canvas before any call is built, including those that start later."""
+def require_headers_fit(app: Any, signature: Signature, *, is_awaited: bool = False) -> None:
+    """Check each chord of a canvas before any call is built, including those that start later.
+
+    A canvas that `is_awaited`, as by `step.call`, becomes the header of a chord itself.
+    """
+    if is_awaited:
+        _require_fit(app, _width(signature), keyed=0)
     for part in unfold([signature]):
-        members = inside(part, "header")
-        if len(members) == 1 and members[0].get("subtask_type") == "group":
-            members = inside(members[0], "tasks")
-        _require_fit(app, len(members), keyed=0)
+        _require_fit(app, sum(map(_width, inside(part, "header"))), keyed=0)
+        if part.get("subtask_type") == "chain":  # Celery makes a chord of a group that a task follows.
+            _require_fit(app, max(map(_width, inside(part, "tasks")[:-1]), default=0), keyed=0)
+
+
+def _width(signature: Signature) -> int:
+    """Return how many members a signature adds to a chord's header: the tasks with which it ends."""
+    if signature.get("task") == "celery.chunks":
+        items, size = signature["kwargs"]["it"], signature["kwargs"]["n"]
+        return math.ceil(len(items) / size) if isinstance(items, Sized) and size else 1
+    parts = inside(signature, "tasks", "body")
+    if signature.get("subtask_type") == "group":
+        return sum(map(_width, parts))
+    return _width(parts[-1]) if parts else 1
 
 
 def require_calls_fit(app: Any, calls: Sequence[NewTask]) -> None:

@@ -46,6 +46,7 @@ from outbox_core.tasks.canvas.signatures import (
     inherit_scheduled_for,
     refuse_held_limit,
 )
+from outbox_core.tasks.canvas.width import require_headers_fit
 from outbox_core.tasks.output.streams import is_shared, positions_after, sharing_stream
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.joining import django_transaction
@@ -106,6 +107,7 @@ class FollowOns:
                 f"task {self._task.name} has an ordering key, which its replacement {replacement.task} cannot keep "
                 f'because it is not durable; add it to `durable=`, or give up the key with `.set(ordering_key="")`'
             )
+        require_headers_fit(app, replacement, is_awaited=True)
         request = self._task.request
         refuse_held_limit(app, replacement, held_keys({"chord": request.chord, "chain": request.chain}))
         inherit_scheduled_for(app, replacement, self._state.request.get("scheduled_for"))

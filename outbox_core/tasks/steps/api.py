@@ -123,6 +123,7 @@ class _Steps:
         if not step.has_result:
             call_body = log.limited(step, partial(call_synchronous_body, step, body))
             step = log.transact(step, lambda opened: log.with_value(step, call_body(opened)))
+            log.after_transaction(step)
         return log.result(step)
 
     def _sleep(self, step: StoredStep, duration: Duration | datetime) -> None:
@@ -318,6 +319,7 @@ class AsyncSteps(_Steps):
         if not step.has_result:
             await self._in_thread(log.before_transaction)
             step = await transact_async(log, step, body, client)
+            await self._in_thread(log.after_transaction, step)
         return log.result(step)
 
     async def _after_yielding(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:

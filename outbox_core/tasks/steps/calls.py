@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 from celery.canvas import Signature, chord, chunks, group, maybe_signature
 
-from outbox_core.common.ids import task_key
+from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chords import RESUME, stored_members
-from outbox_core.engine.workflows.steps import require_room
+from outbox_core.engine.workflows.steps import require_room, uncounted_size
 from outbox_core.engine.workflows.store.reruns import Rerun
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
@@ -35,6 +35,7 @@ from outbox_core.tasks.canvas.signatures import (
     refuse_held_limit,
     tasks_in,
 )
+from outbox_core.tasks.canvas.width import require_headers_fit
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.output.streams import positions_after, sharing_stream
 from outbox_core.tasks.serialization import decode_message
@@ -51,6 +52,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import Caller, StoredStep, Workflow
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
+_DROPS_RESULT = "outbox_drops_result"
+"""The option of a call by `outbox.undo`, which needs no results, and has no pages for a thousand of them."""
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
@@ -77,6 +80,7 @@ def is_empty(signature: Any) -> bool:
 
 def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) -> StoredStep:
     """Store the signature's tasks in the current transaction, and return the step that waits for them."""
+    require_headers_fit(task.app, signature, is_awaited=True)
     effect = run.effect
     call_id = run.entropy.token()
     signature = flattened(signature)
@@ -91,6 +95,8 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     options = {"serializer": task.serializer, HELD_KEYS: held}
     if not signature.subtask_type:
         options[SOLE_MEMBER] = True
+    if is_built_in(task.name):
+        options[_DROPS_RESULT] = True
     body = Signature(RESUME, (effect.task_id, call_id, is_group), app=task.app, **options)
     positions = positions_after(effect, step.label)
     workflow = run.call.workflow
@@ -205,8 +211,11 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
     if has_failed and caller.state == State.CLAIMED:
         raise RetryLater(timedelta(seconds=1), "the caller is handling the earlier failure")
 
-    used = sum(other.size for at, other in workflow.steps.items() if at != position)
+    others = {at: other for at, other in workflow.steps.items() if at != position}
+    used = sum(other.size for other in others.values()) - uncounted_size(others)
     value = outcome if is_group or isinstance(outcome, BaseException) else outcome[0]
+    if body.options.get(_DROPS_RESULT) and not isinstance(outcome, BaseException):
+        value = None
     waiting = replace(step, chord_id=chord_id, error="", ended_claim="", at=run.now())
     ended = _ended(app, run, body.options["serializer"], waiting, value, used)
 

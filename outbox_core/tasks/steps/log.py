@@ -16,7 +16,7 @@ from outbox_core.common.django_threads import close_interrupted_connections
 from outbox_core.engine.run.branches import RunSuspended
 from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.engine.run.running import assigned, current_tenant
-from outbox_core.engine.workflows.steps import MAX_STEPS, StepKind, StoredStep, require_name, require_room
+from outbox_core.engine.workflows.steps import MAX_RESULT_BYTES, MAX_STEPS, StepKind, StoredStep, require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.current import current_step
@@ -75,6 +75,8 @@ class StepLog:
         self._steps = {step.key: step for step in stored}
         self._known = set(self._steps)
         self._size = sum(step.size for step in self._steps.values())
+        self._paged_size = 0
+        """The size of the steps in pages, which `_size` leaves out."""
         self._numbers = StepNumbers()
         self._failures: list[tuple[Exception, StoredStep]] = []
         self._raised: list[StoredStep] = []
@@ -275,11 +277,7 @@ class StepLog:
         return ended
 
     def _require_room(self, step: StoredStep, freed: int = 0) -> None:
-        try:
-            require_room(step, self._size - freed)
-        except InvalidInputError as error:
-            self.refuse(error)
-            raise
+        """Raise InvalidInputError if a step does not fit in the task's document. An eager call has none."""
 
     def record_value(self, step: StoredStep, value: object) -> StoredStep:
         """Store what a step's function has returned or, if that cannot be stored, that the function has run."""
@@ -366,7 +364,12 @@ class StepLog:
             self.output.begin_again(step.label)
 
     def before_work(self) -> None:
-        """Prepare to call a step's function, or to start its tasks."""
+        """Prepare to call a step's function, or to start its tasks. Refuses that if the task has too many results."""
+        if self._size + self._paged_size > MAX_RESULT_BYTES:
+            problem = f"task {self.task.name}: the results of a task's steps are limited to {MAX_RESULT_BYTES} bytes"
+            raise self.refuse(
+                InvalidInputError(f"{problem}; return ids, or continue in another task with self.replace")
+            )
         self.record_caught()
 
     def before_wait(self) -> None:
@@ -402,6 +405,9 @@ class StepLog:
 
     def before_transaction(self) -> None:
         """Prepare to begin a step's transaction."""
+
+    def after_transaction(self, step: StoredStep) -> None:
+        """Continue after a step's transaction has committed. Unlike `note_committed`, this may block."""
 
     @contextmanager
     def transacting(self, step: StoredStep) -> Iterator[tuple[TenantStore, Runtime]]:

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import threading
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.stored_queues import is_paged
 from outbox_core.engine.workflows.pages import is_enough_for_page, movable_steps, ranges_with_page
-from outbox_core.engine.workflows.steps import MAX_RESULT_BYTES
 from outbox_core.engine.workflows.store.pages import new_page
-from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.steps.undoing import UndoingStepLog
 
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.engine.workflows.steps import StoredStep
+    from outbox_core.tasks.running.claimed import ClaimedTask
+
+_LARGE_BYTES = 10_000
 _FIRST_CHECK = timedelta(minutes=1)
 """When the sweep first checks that a page is in use. A stalled worker can store one after its task was erased."""
 
@@ -21,19 +29,24 @@ _FIRST_CHECK = timedelta(minutes=1)
 class PagingStepLog(UndoingStepLog):
     """Moves steps before it stores another, so that the task's document stays small."""
 
+    def __init__(self, task: Any, run: ClaimedTask, is_leaving: Callable[[], bool], transaction: object) -> None:
+        super().__init__(task, run, is_leaving, transaction)
+        self._storing_large = threading.Lock()
+
     @property
     def has_pages(self) -> bool:
         """Whether the task has moved steps to pages, in this run or an earlier one."""
         return is_paged(self.run.effect.queue) or any(step.pages for step in list(self._in_document.values()))
 
-    def before_work(self) -> None:
-        """Also refuse further work if the task has all the results that it may have."""
-        if self._size + self._paged_size > MAX_RESULT_BYTES:
-            problem = f"task {self.task.name}: the results of a task's steps are limited to {MAX_RESULT_BYTES} bytes"
-            raise self.refuse(
-                InvalidInputError(f"{problem}; return ids, or continue in another task with self.replace")
-            )
-        super().before_work()
+    def record(self, step: StoredStep) -> StoredStep:
+        """Store large results one at a time, so that those of parallel steps move before they fill the document."""
+        with self._storing_large if step.size > _LARGE_BYTES else nullcontext():
+            return super().record(step)
+
+    def after_transaction(self, step: StoredStep) -> None:
+        """Make room for the results of parallel transactions, which have all passed `before_work` already."""
+        if step.size > _LARGE_BYTES and len(self.in_progress) > 1:
+            self.record_caught()
 
     def record_caught(self) -> None:
         """Also move steps to a page, if there are enough."""
@@ -49,7 +62,7 @@ class PagingStepLog(UndoingStepLog):
             needed = {(undo.name, undo.step_number) for undo in self._undos.values() if undo.signature}
             needed |= {step.key for step in self._workflow.set_aside}  # The late end of an abandoned call looks for it.
             movable = movable_steps(self._in_document, needed, self.now())
-            steps = {position: self._in_document[position] for position in movable}
+            steps = {position: replace(self._in_document[position], pages=()) for position in movable}
         if not is_enough_for_page(steps) or not self._may_have_pages():
             return
         page = new_page(self.run.effect.effect_id, steps)

@@ -32,6 +32,8 @@ from outbox_core.engine.workflows.steps import (
     StoredStep,
     Wait,
     Workflow,
+    require_room,
+    uncounted_size,
     wait_target,
 )
 from outbox_core.engine.workflows.store.pages import with_pages
@@ -191,6 +193,18 @@ class StoredStepLog(StepLog):
 
     # Writing
 
+    def _require_room(self, step: StoredStep, freed: int = 0) -> None:
+        with self._lock:
+            others = self._in_document
+            if freed:
+                others = {at: one for at, one in others.items() if one.key != step.key}
+            used = self._size - freed - uncounted_size(others)
+        try:
+            require_room(step, used)
+        except InvalidInputError as error:
+            self.refuse(error)
+            raise
+
     def _record(self, step: StoredStep) -> None:
         if step.error and not step.succeeded:
             self._require_room(step)
@@ -229,8 +243,9 @@ class StoredStepLog(StepLog):
             self._stop(Postponed(_RETRIED_MEMBER_CHECK, f"a task of step {step.label!r} is being retried"))
         encode = partial(encode_outcomes, self.task.app, self.task.serializer, step, chord, self.run.effect.tenant_id)
         value, chunks = self._patiently(encode)
-        # It keeps the ids, because the tasks that have failed are undone with their caller.
-        ended = replace(step.with_call_value(value), error="", children=step.children)
+        # It keeps the ids of the tasks that may have failed, because those are undone with their caller.
+        children = tuple(one for one in step.children if one not in chord.parts or not chord.parts[one].succeeded)
+        ended = replace(step.with_call_value(value), error="", children=children)
         self._require_room(ended, freed=step.size)
         if chunks:
             self._store_chunks(chunks)

@@ -60,10 +60,33 @@ class UndoingStepLog(StoredStepLog):
                 )
             position = self._undo_positions.get((name, use))
             if position is None or self._is_open(self._undos[position]):
-                self._add(self._new_undo(name, use, steps_so_far + 1, signature, on_failure=on_failure))
+                undo = self._new_undo(name, use, steps_so_far + 1, signature, on_failure=on_failure)
+                if position is None and signature.immutable:
+                    self._replace_inherited(undo)
+                self._add(undo)
             self._droppable.append(self._undo_positions[name, use])
             if not signature.immutable:  # Otherwise it gets no result, so its step does not matter.
                 self._newest_undos[name] = steps_so_far + 1
+
+    def _replace_inherited(self, undo: Undo) -> None:
+        """Give an undo that takes no result the position of its inherited copy, if there is one."""
+        for position in self._droppable:
+            other = self._undos[position]
+            if not other.use and (other.name, other.signature) == (undo.name, undo.signature):
+                self._undo_positions[undo.name, undo.use] = position
+                self._droppable.remove(position)
+                return
+
+    def _drop_repeated(self, *, has_ended: bool) -> None:
+        """Drop the undos that would make the same call as an inherited one. That depends on their steps' results."""
+        inherited = {_call_of(undo) for undo in self._undos.values() if undo.signature and not undo.use}
+        signatures = {call[:2] for call in inherited}
+        for position, undo in list(self._undos.items()) if inherited else ():
+            if undo.use and (undo.name, undo.signature) in signatures:
+                step = self._steps.get((undo.name, undo.step_number))
+                is_known = has_ended or (step is not None and step.is_settled(self.now()))
+                if is_known and not (step and is_large(step.value)) and _call_of(self._with_result(undo)) in inherited:
+                    self._change_undo(position, undo.dropped(is_after_step=True))
 
     def _is_open(self, undo: Undo) -> bool:
         """Return whether an undo's step is still to be done, so that this run's signature replaces the stored one.
@@ -117,6 +140,7 @@ class UndoingStepLog(StoredStepLog):
         """Write the undos that were added or dropped. A parallel step waits for that write too."""
         with self._writing:
             with self._lock:
+                self._drop_repeated(has_ended=False)
                 changes, self._unwritten = self._unwritten, {}
                 has_undo = self.has_undo
             if changes:
@@ -143,6 +167,7 @@ class UndoingStepLog(StoredStepLog):
     def pass_on_undos(self, replacement: Any) -> None:
         """Store each undo with the result of its step, because the task's replacement has none of its steps."""
         with self._lock:
+            self._drop_repeated(has_ended=True)
             undos = {at: self._with_result(undo) for at, undo in self._undos.items() if undo.signature}
             require_heir(self.task.app, undos.values(), replacement)
             _require_room(undos.values())
@@ -160,6 +185,10 @@ class UndoingStepLog(StoredStepLog):
             return step.value
         value = json.loads(self._workflow.signals[step.signal].value)
         return encode_value(self.task.app, self.task.serializer, f"step {step.label!r}", value)
+
+
+def _call_of(undo: Undo) -> tuple[str, str, str, bool]:
+    return undo.name, undo.signature, undo.result, undo.on_failure
 
 
 def require_heir(app: Any, undos: Iterable[Undo], replacement: Any) -> None:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.model.awaited import awaited_tasks, has_undos_to_end
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
-from outbox_core.engine.workflows.store.undos import Undoing
+from outbox_core.engine.workflows.store.pages import with_paged_steps
+from outbox_core.engine.workflows.store.undos import Undoing, is_undone_if_cancelled
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.tasks.running.stopping import revoke_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -16,6 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.store import Store
     from outbox_core.tasks.running.claimed import ClaimedTask
 
 
@@ -28,7 +32,7 @@ def have_calls_ended(run: ClaimedTask, task: StoredEffect) -> bool:
     have_ended = True
     seen = {task.task_id}
     callers: Sequence[StoredEffect] = [task]
-    while task_ids := sorted({task_id for caller in callers for task_id in caller.started_ids} - seen):
+    while task_ids := sorted(_started_ids(run, callers) - seen):
         seen.update(task_ids)
         # A task that reports to no chord merely has the id that a signature has named.
         called = [one for one in effects.relatives(task_ids) if one.members]
@@ -44,6 +48,16 @@ def have_calls_ended(run: ClaimedTask, task: StoredEffect) -> bool:
     return have_ended
 
 
+def have_stopped_calls_ended(store: Store, run: ClaimedTask, task: StoredEffect) -> bool:
+    """Like `have_calls_ended`, for a task that is not undone itself. Only the tasks that its stop reaches count."""
+    read = run.store.effects.relatives
+    called = list(awaited_tasks(read, task))
+    if missed := [one for one in called if (one.is_unfinished and not one.is_revoked) or is_undone_if_cancelled(one)]:
+        revoke_tasks(store, run.runtime, [one.task_id for one in missed], task.tenant_id)
+        return False
+    return not (any(map(_may_still_work, called)) or has_undos_to_end(read, called))
+
+
 def _own_undos(run: ClaimedTask, tasks: Sequence[StoredEffect]) -> dict[str, StoredEffect]:
     """Return the calls of `outbox.undo` that were stored for these tasks, by the id of the task.
 
@@ -53,6 +67,10 @@ def _own_undos(run: ClaimedTask, tasks: Sequence[StoredEffect]) -> dict[str, Sto
     undos = run.store.effects.relatives(undo_ids) if undo_ids else ()
     task_ids = {one.task_id for one in tasks}
     return {undo.place.parent: undo for undo in undos if undo.place and undo.place.parent in task_ids}
+
+
+def _started_ids(run: ClaimedTask, callers: Sequence[StoredEffect]) -> set[str]:
+    return {task_id for caller in callers for task_id in with_paged_steps(run.store, caller).started_ids}
 
 
 def _may_still_work(task: StoredEffect) -> bool:

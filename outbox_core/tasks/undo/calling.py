@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from outbox_core.common.tags import read_tags
-from outbox_core.engine.model.outcomes import RAISED
+from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chords import check_call
 from outbox_core.engine.workflows.store.pages import with_pages
@@ -13,7 +13,7 @@ from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.tasks.running.stopping import revoke_tasks
 from outbox_core.tasks.sending.tags import acting_for_tags
 from outbox_core.tasks.undo.arguments import UndoSignatures
-from outbox_core.tasks.undo.called import have_calls_ended
+from outbox_core.tasks.undo.called import have_calls_ended, have_stopped_calls_ended
 
 if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
@@ -25,7 +25,7 @@ _LONGEST_CHECK_S = 10.0
 
 
 def call_undos(self: Any, task_id: str) -> None:
-    """Call a task's undos, last first, and then report its end to its chords.
+    """Call a task's undos, last first, or only wait for its called tasks, and then report its end to its chords.
 
     An undo that fails is kept as a failed task. One that cannot be called at all fails this task, after the others.
     """
@@ -35,20 +35,29 @@ def call_undos(self: Any, task_id: str) -> None:
     if task is None or read is None or task.is_erased:
         raise DefinitiveError(f"task {task_id} is no longer stored, so its undos cannot be called")
     self.request.root_id = (task.place and task.place.root) or task_id  # The undos belong to the task's workflow.
-    if not (run.call.workflow and run.call.workflow.steps):
-        _await_called_tasks(self, run, task)
-    handler = self.app.outbox.tasks.get(task.name)
-    serializer = handler.task.serializer if handler else self.app.conf.task_serializer
-    workflow = with_pages(run.store.effects.chunks, read.workflow)  # A release may have added an undo to a moved step.
-    signatures = UndoSignatures(self.app, run.store, workflow, serializer)
-    with assigned(acting_for_tags, read_tags(task.tag_entries)):
-        errors = [error for undo in _due_undos(task, read.workflow) if (error := _call(self, signatures, undo))]
-    if errors:
-        raise DefinitiveError(f"{len(errors)} of the undos of task {task_id} could not be called: {errors[0]}") from (
-            ExceptionGroup("undos that were not called", errors)
-        )
+    if task.kept_by == run.effect.task_id:
+        if task.outcome not in CANCELLED_OUTCOMES:  # A retry of its caller has run it again, so it reports itself.
+            return
+        if not have_stopped_calls_ended(self.app.outbox.store, run, task):
+            _check_again(self, run, task)
+    else:
+        if not (run.call.workflow and run.call.workflow.steps):
+            _await_called_tasks(self, run, task)
+        _call_all(self, run, task, read.workflow)
     queue = run.effect.queue
     run.follow_ons += [check_call(run.entropy, task.tenant_id, queue, part) for part in task.undo_reports]
+
+
+def _call_all(self: Any, run: ClaimedTask, task: StoredEffect, stored: Workflow) -> None:
+    handler = self.app.outbox.tasks.get(task.name)
+    serializer = handler.task.serializer if handler else self.app.conf.task_serializer
+    workflow = with_pages(run.store.effects.chunks, stored)  # A release may have added an undo to a moved step.
+    signatures = UndoSignatures(self.app, run.store, workflow, serializer)
+    with assigned(acting_for_tags, read_tags(task.tag_entries)):
+        errors = [error for undo in _due_undos(task, stored) if (error := _call(self, signatures, undo))]
+    if errors:
+        problem = f"{len(errors)} of the undos of task {task.task_id} could not be called: {errors[0]}"
+        raise DefinitiveError(problem) from ExceptionGroup("undos that were not called", errors)
 
 
 def _await_called_tasks(self: Any, run: ClaimedTask, task: StoredEffect) -> None:
@@ -58,9 +67,13 @@ def _await_called_tasks(self: Any, run: ClaimedTask, task: StoredEffect) -> None
     if not stopped.issuperset(task.dependent_tasks):
         revoke_tasks(self.app.outbox.store, run.runtime, task.dependent_tasks, task.tenant_id)
     if not have_calls_ended(run, task):
-        waited = (run.now() - run.effect.created_at).total_seconds()
-        reason = TransientError(f"a task that {task.task_id} has called, or its undo, has not ended")
-        raise self.retry(exc=reason, countdown=min(_FIRST_CHECK_S + waited / 5, _LONGEST_CHECK_S))
+        _check_again(self, run, task)
+
+
+def _check_again(self: Any, run: ClaimedTask, task: StoredEffect) -> NoReturn:
+    waited = (run.now() - run.effect.created_at).total_seconds()
+    reason = TransientError(f"a task that {task.task_id} has called, or its undo, has not ended")
+    raise self.retry(exc=reason, countdown=min(_FIRST_CHECK_S + waited / 5, _LONGEST_CHECK_S))
 
 
 def _due_undos(task: StoredEffect, workflow: Workflow) -> list[Undo]:

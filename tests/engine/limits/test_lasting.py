@@ -243,6 +243,50 @@ def test_a_call_from_elsewhere_waits_for_the_permit(app, imports, how):
     assert imports.run() == {"first": 0, "second": DAY}
 
 
+def _refused_once(task):
+    task.step.run("begin", print)
+    if not task.request.retries:
+        task.hold_limit(3_600, limit=task.limit[0])
+        raise task.retry(countdown=0)
+    task.step.sleep("rest", 60)
+
+
+def test_a_hold_stops_the_call_that_has_the_permit(imports):
+    imports.send("first", _refused_once)
+    imports.send("second")
+    assert 3_660 <= imports.run()["second"] <= 3_662
+
+
+def test_a_hold_of_one_key_delays_no_other_and_uses_no_other_limit(app, kit):
+    imports = Imports(app, kit, Limit("api", rate_limit="1/m"), per_key=True)
+    imports.code |= {"first": _refused_once, "other": lambda task: task.step.sleep("rest", 1)}
+    first = imports.load.delay("first")
+    other = imports.load.delay("other", "b")
+    kit.run_for("125s")
+    assert (first.ready(), other.ready()) == (False, True)
+
+
+def test_an_operator_holds_and_releases_a_call_in_progress(imports, cli):
+    first = imports.holder()
+    cli("limits", "hold", "imports", "--for=1h", "--why=a test")
+    imports.kit.outbox.signal(first.id, "go")
+    imports.kit.run_for("10m")
+    assert not first.ready()
+    assert "outbox limits release imports" in cli("tasks", "show", first.id)
+    cli("limits", "release", "imports", "--why=a test")
+    imports.kit.run_for("2s")
+    assert first.successful()
+
+
+def test_releasing_a_tasks_hold_wakes_its_call(imports, cli):
+    first = imports.send("first", _refused_once)
+    imports.kit.run_for("10m")
+    assert not first.ready()
+    cli("limits", "release", "imports", "--why=a test")
+    imports.kit.run_for("62s")
+    assert first.successful()
+
+
 # Bad input
 
 

@@ -41,7 +41,7 @@ REQUEST = OperatorRequest(by="operator", why="a test", operation="same")
 @contextmanager
 def _small_uncached_pages():
     """The actors stand for separate processes, so none may find a page that another has read."""
-    with pages_of_two_steps(), patch("outbox_core.engine.workflows.store.pages.CACHED_CHARS", 0):
+    with pages_of_two_steps(), patch("outbox_core.engine.workflows.store.pages.CACHED_BYTES", 0):
         yield
 
 

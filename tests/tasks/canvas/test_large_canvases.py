@@ -152,6 +152,31 @@ def test_a_chord_above_the_limit_is_refused_by_its_call(flows, monkeypatch, star
     assert flows.unfinished() == {}
 
 
+WIDE = {
+    "group": lambda value: group(value.si(number) for number in range(5)),
+    "nested groups": lambda value: group(value.si(0), group([value.si(1)] * 4)),
+    "end of a chain": lambda value: value.si(0) | group([value.si(1)] * 5),
+    "chunks": lambda value: value.chunks([(number,) for number in range(9)], 2),
+}
+
+
+@pytest.mark.parametrize("how", ["call", "replace"])
+@pytest.mark.parametrize("shape", WIDE)
+def test_a_workflows_group_is_refused_before_its_members_are_built(flows, monkeypatch, shape, how):
+    monkeypatch.setattr(width, "MEMBERS_IN_SMALLEST_CACHE", 2)
+    monkeypatch.setattr(width, "MAX_MEMBERS", 4)
+
+    def fan_out(task):
+        signature = WIDE[shape](flows.value)
+        with patch("celery.canvas.Signature.clone", side_effect=AssertionError):
+            return task.step.call("all", signature) if how == "call" else task.replace(signature)
+
+    result = flows.flow(fan_out).delay()
+    flows.work()
+    with pytest.raises(InvalidInputError, match="has 5 members, above the limit of 4;"):
+        flows.result(result)
+
+
 def test_the_limit_grows_with_the_cache_and_is_lower_for_keys(timed, monkeypatch):
     monkeypatch.setattr(width, "MEMBERS_IN_SMALLEST_CACHE", 2)
     monkeypatch.setattr(MongoMaintenance, "cache_bytes", lambda _: 2**30)

@@ -1,20 +1,28 @@
 """A long workflow moves its finished steps to pages, and everything still sees them."""
 
 import asyncio
+import gc
+import threading
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
+from celery import group
 
 from outbox_core import StepTimeoutError
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.process import PerProcess
 from outbox_core.engine.workflows import pages as paging_rules
+from outbox_core.engine.workflows import steps as step_rules
+from outbox_core.engine.workflows.steps import PageRange, StepKind, StoredStep
 from outbox_core.engine.workflows.store import pages as stored_pages
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.operations.tasks.unpaging import unpage
-from outbox_core.tasks.steps import arguments, paging
+from outbox_core.tasks.steps import arguments, log
 from tests.tasks.steps.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T12")
@@ -194,18 +202,144 @@ def test_an_undo_gets_its_result_although_it_was_added_to_a_paged_step(flows, se
     assert service.done == [*ITEMS, "refund 3"]
 
 
-def test_a_call_with_a_failed_member_stays_in_the_document(flows, service):
-    @flows.app.task(shared=False)
-    def fails():
+@pytest.mark.parametrize("how", ["cancel", "restart"])
+def test_the_failed_task_of_a_paged_call_is_undone_with_its_caller(flows, service, how):
+    @flows.flow
+    def release(_task, name):
+        flows.do(name)
+
+    @flows.flow
+    def fails(task):
+        task.step.add_undo("rent", release.si("of the called task"), on_failure=False)
         raise ValueError
 
     def code(step):
+        step.add_undo("first", release.si("own"), on_failure=False)
         step.run("first", int)
         step.call("call", fails.s(), propagate=False)
-        loop(service)(step)
+        loop(service, then=lambda _step: 1 / 0)(step)
 
     service.start(code)
-    assert (bool(service.row.moved_steps), len(service.row.steps["1"].children)) == (True, 1)
+    assert "1" not in service.row.steps
+    if how == "restart":
+        service.release(lambda step: [step.run("first", int), step.wait_for("go")])
+        service.change("retry", from_step="call")
+    else:
+        service.outbox.revoke("one")
+    flows.work()
+    assert "of the called task" in service.done
+
+
+TEXT = "x" * 20_000
+
+
+def _returned_error(step, tasks):
+    step.call("both", group(tasks["read"].s(), tasks["fail"].s()), propagate=False)
+
+
+def _after_caught_call(step, tasks):
+    with suppress(ValueError):
+        step.call("optional", tasks["fail"].s())
+    step.run("read", str, TEXT)
+
+
+def _dropped_undo(step, tasks):
+    step.add_undo("rent", tasks["read"].si())
+    step.run("rent", str, TEXT)
+    for _ in range(5):
+        step.run("use", int)
+    step.drop_undo("rent")
+
+
+@pytest.fixture
+def _little_room(monkeypatch):
+    """Leave room for five times TEXT in a task's document."""
+    monkeypatch.setattr(step_rules, "MAX_STEP_BYTES", 110_000)
+    monkeypatch.setattr(paging_rules, "PAGE_BYTES", 10_000)
+
+
+@pytest.mark.usefixtures("_little_room")
+@pytest.mark.parametrize("item", [_returned_error, _after_caught_call, _dropped_undo])
+def test_ordinary_steps_do_not_fill_the_document(flows, service, forget_cache, item):
+    @flows.flow
+    def read(_task):
+        return TEXT
+
+    @flows.flow
+    def fail(_task):
+        raise ValueError
+
+    tasks = {"read": read, "fail": fail}
+    service.start(loop(service, then=lambda step: [*(item(step, tasks) for _ in range(9)), step.wait_for("go")]))
+    forget_cache()
+    service.signal("go")
+    assert (service.state, service.done) == ("succeeded", ITEMS)
+    assert len(service.outbox.task("one").explanation.steps) == len(service.row.steps) + service.row.moved_steps
+
+
+@pytest.mark.usefixtures("_little_room")
+@pytest.mark.parametrize("method", ["run", "transaction"])
+def test_parallel_steps_do_not_fill_the_document(flows, method):
+    service = Service(flows, is_async=True)
+    count = 12
+    everyone = threading.Barrier(count)
+    waited = threading.local()
+
+    def read(*_transaction):
+        if not hasattr(waited, "once"):  # A transaction's body is repeated after a conflict.
+            waited.once = everyone.wait(10)
+        return TEXT
+
+    async def code(step):
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * count))
+        return len(await asyncio.gather(*(getattr(step, method)(f"read {at}", read) for at in range(count))))
+
+    service.start(code)
+    assert (service.state, service.error) == ("succeeded", "")
+
+
+@pytest.mark.usefixtures("_little_room")
+def test_results_of_half_the_documents_room_can_follow_each_other(service):
+    service.start(lambda step: [len(step.run("read", str, TEXT * 3)) for _ in range(5)])
+    assert service.state == "succeeded"
+
+
+@pytest.mark.usefixtures("_little_room")
+def test_the_results_of_undos_do_not_keep_later_ones_from_running(flows, service):
+    @flows.flow
+    def release(_task, item):
+        flows.do(item)
+        return TEXT
+
+    service.start(lambda step: [*(step.add_undo("rent", release.si(item)) for item in ITEMS), step.wait_for("go")])
+    service.change("cancel")
+    assert service.done == ITEMS[::-1]
+    assert list(service.outbox.find_tasks(state="failed")) == []
+
+
+def test_an_eager_call_has_the_limit_of_all_results(service):
+    service.release(lambda step: sum(len(step.run("read", str, TEXT * 10)) for _ in range(25)))
+    assert service.task.apply().get() == 5_000_000
+
+
+@pytest.mark.parametrize("value", ["1", "x" * 5_000])
+def test_the_cache_takes_no_more_memory_than_its_limit(monkeypatch, forget_cache, value):
+    limit = 1_000_000
+    monkeypatch.setattr(stored_pages, "CACHED_BYTES", limit)
+    forget_cache()
+    now = datetime(2026, 1, 1, tzinfo=UTC)
+    steps = {at: StoredStep(name=f"item {at}", kind=StepKind.RUN, at=now, began=now, value=value) for at in range(50)}
+    text = stored_pages.new_page("one", steps).text
+    tracemalloc.start()
+    try:
+        for number in range(100):
+            ranges = [PageRange(str(number), 0, 49)]
+            stored_pages._read_pages(lambda ids: dict.fromkeys(ids, text), ranges)
+        gc.collect()
+        used, _peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert limit / 2 < used < limit * 1.05
 
 
 def test_the_steps_after_a_caught_error_move_and_outlast_its_removal(service):
@@ -251,7 +385,7 @@ def test_a_lost_page_fails_the_task_and_repeats_nothing(service, forget_cache):
 
 
 def test_work_is_refused_above_the_limit_of_all_results(service, monkeypatch):
-    monkeypatch.setattr(paging, "MAX_RESULT_BYTES", 200)
+    monkeypatch.setattr(log, "MAX_RESULT_BYTES", 200)
     service.start(loop(service))
     assert (service.state, "limited to 200 bytes" in service.error) == ("failed", True)
     assert service.row.moved_steps
@@ -259,7 +393,7 @@ def test_work_is_refused_above_the_limit_of_all_results(service, monkeypatch):
 
 
 def test_the_cache_forgets_the_page_that_was_used_longest_ago(monkeypatch):
-    monkeypatch.setattr(stored_pages, "CACHED_CHARS", 100)
+    monkeypatch.setattr(stored_pages, "CACHED_BYTES", 100)
     cache = stored_pages._Cache()
     for name in "abac":
         cache.add(name, {}, 50)

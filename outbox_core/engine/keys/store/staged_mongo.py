@@ -117,7 +117,9 @@ class StagedCalls(UniqueWrites):
         names = {"$in": [unmerged(key.unique_key) for key in keys], "$gt": ""}
         unique_key = {"$convert": {"input": "$merge.key", "to": "string", "onError": "", "onNull": ""}}
         task_id = {"$convert": {"input": "$event_id", "to": "string", "onError": "", "onNull": ""}}
-        may_be_unfinished = {"$or": [{"done_at": None}, {"undone_by": {"$exists": True}}]}
+        may_be_unfinished = {
+            "$or": [{"done_at": None}, {"kept_by": {"$exists": True}}, {"undone_by": {"$exists": True}}]
+        }
         in_use = [*newest_task([{"$match": may_be_unfinished}], ["_id"]), {"$match": {"tasks": {"$ne": []}}}]
         pipeline: list[dict[str, Any]] = [
             {"$match": {"tenant_id": self._tenants, "unique_key": names, "state": State.BLOCKED.value}},

@@ -7,6 +7,7 @@ which a call may be merged, and the key's staged calls, which still wait to be m
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pymongo import UpdateOne
@@ -15,6 +16,7 @@ from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.tags import TAGS
 from outbox_core.engine.keys.staged import UNMERGED, StagedKey, unmerged
 from outbox_core.engine.keys.store.unique_codec import STARTED, as_expressions
+from outbox_core.engine.model.awaited import awaited_tasks, has_undos_to_end
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT
@@ -173,13 +175,17 @@ class UniqueKeys(RelativeWrites):
     def _takes_calls(self, task: Document, transaction: Transaction | None) -> bool:
         """Return whether calls may be merged into a task: it has a unique key, and is neither revoked nor finished.
 
-        A task with undos counts as unfinished until they have ended, so that no new task runs beside them.
+        A task with undos counts as unfinished until they have ended, so that no new task runs beside them. So does a
+        stopped task whose called tasks have undos.
         """
         if not task.get("unique_key"):
             return False
         stored = StoredEffect(task)
         if stored.undone_by:
             return any(_is_undoing(undo, stored) for undo in self.relatives([stored.undone_by], transaction))
+        if stored.was_stopped and stored.waiting_calls and not (stored.has_undo or stored.skips_undo):
+            read = partial(self.relatives, transaction=transaction)
+            return has_undos_to_end(read, list(awaited_tasks(read, stored)))
         will_be_undone = stored.has_undo and not stored.skips_undo
         return (will_be_undone or not stored.is_revoked) and self._has_unfinished(stored, transaction)
 

@@ -9,7 +9,7 @@ from outbox_core.engine.limits.charges import cost_of
 from outbox_core.engine.limits.claiming.rules import Rules
 from outbox_core.engine.limits.limiters import TENANT_LIMIT, Unused
 from outbox_core.engine.limits.lines import ANY_TENANT
-from outbox_core.engine.limits.quotas import limit_of
+from outbox_core.engine.limits.quotas import HoldOnly, limit_of
 from outbox_core.engine.limits.survey import Source
 from outbox_core.engine.model.hints import hint_permit, hint_queue
 from outbox_core.engine.model.outcomes import DropReason
@@ -93,7 +93,7 @@ def unused_by(runtime: EngineRuntime, job: Job, since: datetime, *, ends_permits
         quota = runtime.controls.stored.applied(ref.quota)
         may_have_rate = quota.rate or (quota.is_divided and quota.limits)  # A tenant's override is not known here.
         cost = cost_of([effect.charges], quota.key) if may_have_rate and quota.key != TENANT_LIMIT else 0.0
-        if cost or effect_ids:
+        if (cost or effect_ids) and not isinstance(quota, HoldOnly):
             unused.append(Unused(ref.key, job.claim_id, effect_ids, cost, since))
     return unused
 

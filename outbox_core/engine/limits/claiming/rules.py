@@ -8,7 +8,7 @@ from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits.limiters import TENANT_LIMIT
-from outbox_core.engine.limits.quotas import Quota
+from outbox_core.engine.limits.quotas import HoldOnly, Quota
 from outbox_core.engine.limits.turns import LimiterRef
 from outbox_core.engine.model.stored_queues import (
     is_entry,
@@ -41,8 +41,13 @@ def queue_quotas(runtime: EngineRuntime, queue: str) -> list[Quota]:
 
 
 def awaited_in(queue: str, quotas: Iterable[Quota]) -> list[Quota]:
-    """Leave out a lasting limit, unless this is an entry queue. The calls in other queues have its permits."""
-    return [quota for quota in quotas if is_entry(queue) or not quota.is_lasting]
+    """Reduce a lasting limit to its holds, unless this is an entry queue. Calls in other queues have its permits."""
+    return [
+        HoldOnly(one.key, per_tenant=one.per_tenant, per_key=one.per_key)
+        if one.is_lasting and not is_entry(queue)
+        else one
+        for one in quotas
+    ]
 
 
 class ClaimScope(Enum):
@@ -65,7 +70,10 @@ class Rules:
         """The full name of the stored queue, in its form that is not parked."""
         self.flow = runtime.flow(task_of(queue))
         quotas = queue_quotas(runtime, queue) or ([unlimited_quota(limiter_key(queue))] if is_parked(queue) else [])
-        self.own = sorted(quotas, key=lambda one: (not one.is_lasting, one.per_key, one.per_tenant, one.key))
+        self.own = sorted(
+            quotas,
+            key=lambda one: (not one.is_lasting, isinstance(one, HoldOnly), one.per_key, one.per_tenant, one.key),
+        )
         """The limits of the task or bot.
 
         A lasting one is first, so that calls start in order. The whole ones follow, which claims compete for most.

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.limits.lines import Row
 
-PERMITTED_FIELDS = dict.fromkeys((*ROW_FIELDS, "queue", "undone_by", LASTING_PERMIT), 1)
+_UNDO_IDS = ("kept_by", "undone_by")
+PERMITTED_FIELDS = dict.fromkeys((*ROW_FIELDS, "queue", *_UNDO_IDS, LASTING_PERMIT), 1)
 
 
 def with_undo_states(effects: Collection[dict[str, Any]], permitted: Iterable[Row]) -> dict[str, Row]:
@@ -26,15 +27,20 @@ def with_undo_states(effects: Collection[dict[str, Any]], permitted: Iterable[Ro
     Only an undo that has the same permit counts. A failed call without undos is marked as undone by its caller's.
     """
     rows = {row["_id"]: row for row in permitted}
-    undone = [row for row in rows.values() if row.get("undone_by") and LASTING_PERMIT in row]
+    undone = [
+        (row, task_key(row["tenant_id"], str(row[name])))
+        for row in rows.values()
+        for name in _UNDO_IDS
+        if row.get(name) and LASTING_PERMIT in row
+    ]
     if not undone:
         return rows
-    ids = [task_key(row["tenant_id"], str(row["undone_by"])) for row in undone]
-    query = {"_id": {"$in": ids}, "tenant_id": {"$in": list({row["tenant_id"] for row in undone})}}
+    ids = [undo_id for _row, undo_id in undone]
+    query = {"_id": {"$in": ids}, "tenant_id": {"$in": list({row["tenant_id"] for row, _undo_id in undone})}}
     with translated():
         found = effects.find(query, ["state", LASTING_PERMIT], hint=BY_ID, batch_size=len(ids) + 1)
         undos = {undo["_id"]: undo for undo in found}
-    for row, undo_id in zip(undone, ids, strict=True):
+    for row, undo_id in undone:
         undo = undos.get(undo_id, {})
         if undo.get(LASTING_PERMIT) == row[LASTING_PERMIT]:
             rows[row["_id"]] = {**row, UNDO_STATE: undo.get("state")}

@@ -10,6 +10,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, charge_for, read_charges
 from outbox_core.engine.limits.limiters import ROW_FIELDS, Limiter
 from outbox_core.engine.limits.lines import LINE, Line, line_id
+from outbox_core.engine.limits.quotas import LASTING
 from outbox_core.engine.limits.store.limiters_codec import LIMITERS, control_ids, decode_controls
 from outbox_core.engine.limits.store.lines_mongo import IS_PARKED, decode_line
 from outbox_core.engine.limits.store.permitted_mongo import PERMITTED_FIELDS, with_undo_states
@@ -17,7 +18,7 @@ from outbox_core.engine.limits.survey import MAX_DUE_LINES, Survey
 from outbox_core.engine.model.chunks import CHUNK_CHARS
 from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import parked_queue
+from outbox_core.engine.model.stored_queues import is_entry, parked_queue
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
@@ -90,7 +91,7 @@ class MongoSurveys:
         if request.line_keys or request.with_due_lines:
             pipeline.append(_from_limiters(self._line_stages(source.queue, request)))
         if request.keys:  # After their lines, whose versions then show any wake-up that this read has missed.
-            pipeline.append(_from_limiters(_with_permitted(_limiter_ids(request.keys), tenants)))
+            pipeline.append(_from_limiters(_with_permitted(source, _limiter_ids(request.keys), tenants)))
         # Of these two indexes, only "queued" can be searched by tenant.
         index = "due" if request.tenant_ids is None else "queued"
         with translated():
@@ -138,7 +139,7 @@ class MongoSurveys:
 
     def limiters(self, source: Source, keys: Collection[str]) -> Survey:
         ids = [*_limiter_ids(keys), *(line_id(key, source.queue) for key in keys)]
-        pipeline = [*_with_permitted(ids, _ANY_TENANT), _ONE_DOCUMENT, {"$set": {"now": NOW}}]
+        pipeline = [*_with_permitted(source, ids, _ANY_TENANT), _ONE_DOCUMENT, {"$set": {"now": NOW}}]
         with translated():
             found = list(self._limiters.aggregate(pipeline, batchSize=_BATCH))
         lines = [decode_line(document) for document in found if stored_text(document, "of_queue")]
@@ -239,8 +240,14 @@ def _from_limiters(stages: Stages) -> dict[str, Any]:
     return {"$unionWith": {"coll": LIMITERS, "pipeline": stages}}
 
 
-def _with_permitted(ids: Sequence[str], tenants: object) -> Stages:
-    """Return the stages that read documents by id, each with the effects that have its permits."""
+def _with_permitted(source: Source, ids: Sequence[str], tenants: object) -> Stages:
+    """Return the stages that read documents by id, each with the effects that have its permits.
+
+    Lasting permits are left out unless the queue's calls wait for them.
+    """
+    stages: Stages = [{"$match": {"_id": {"$in": list(ids)}}}]
+    if not is_entry(source.queue) and (lasting := [one for one in ids if LASTING in one]):
+        stages.append({"$set": {"permits": {"$cond": [{"$in": ["$_id", {"$literal": lasting}]}, [], "$permits"]}}})
     join = {"from": EFFECTS, "localField": "permits.effect_id", "foreignField": "_id", "as": "permitted"}
     effects = [{"$match": {"tenant_id": tenants}}, {"$project": PERMITTED_FIELDS}]
-    return [{"$match": {"_id": {"$in": list(ids)}}}, {"$lookup": {**join, "pipeline": effects}}]
+    return [*stages, {"$lookup": {**join, "pipeline": effects}}]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import OrderedDict
 from dataclasses import replace
@@ -29,20 +30,20 @@ if TYPE_CHECKING:
 
 Page = dict[int, StoredStep]
 
-CACHED_CHARS = 80 * 1024 * 1024
-"""How much of the pages' JSON a process keeps in decoded form. It is more than the pages of the longest workflow."""
+CACHED_BYTES = 80 * 1024 * 1024
+"""How much memory a process uses for decoded pages. It is more than the pages of the longest workflow."""
 
 _PREFIX = f"{LARGE}-page-"
 """With this word in a step, an erasure by search knows that it cannot search the task, even in release 0.7.0."""
 
 
 class _Cache:
-    """The pages that were used last, each with the length of its JSON."""
+    """The pages that were used last, each with the memory that it takes."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._pages: OrderedDict[str, tuple[Page, int]] = OrderedDict()
-        self._chars = 0
+        self._bytes = 0
 
     def get(self, page_id: str) -> Page | None:
         with self._lock:
@@ -51,17 +52,26 @@ class _Cache:
             self._pages.move_to_end(page_id)
             return self._pages[page_id][0]
 
-    def add(self, page_id: str, page: Page, chars: int) -> None:
+    def add(self, page_id: str, page: Page, size: int) -> None:
         with self._lock:
             if page_id not in self._pages:
-                self._pages[page_id] = (page, chars)
-                self._chars += chars
-            while self._chars > CACHED_CHARS:
+                self._pages[page_id] = (page, size)
+                self._bytes += size
+            while self._bytes > CACHED_BYTES:
                 _page_id, (_page, freed) = self._pages.popitem(last=False)
-                self._chars -= freed
+                self._bytes -= freed
 
 
 _cache = PerProcess(_Cache)
+
+
+def _memory_of(page_id: str, page: Page) -> int:
+    """Return the bytes that a cached page takes. A step with a small result takes several times as many as its JSON."""
+    objects: list[object] = [page_id, page]
+    for position, step in page.items():
+        objects += [position, step, step.key, vars(step), *step.children, *step.digests]
+        objects += [value for value in vars(step).values() if value]
+    return sum(map(sys.getsizeof, objects))
 
 
 @cache
@@ -134,5 +144,5 @@ def _read_pages(read: ReadChunks, ranges: Iterable[PageRange]) -> dict[str, Page
             page = found[page_id] = _adapter().validate_json(text)
         except ValueError:
             continue
-        cached.add(page_id, page, len(text))
+        cached.add(page_id, page, _memory_of(page_id, page))
     return {page_id: page for page_id, page in found.items() if page is not None}

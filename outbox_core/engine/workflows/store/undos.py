@@ -5,15 +5,22 @@ transaction that ends it also stores one call of the built-in task `UNDO`, and m
 
 That call stands in for the task until it has ended. It takes the task's place in its ordering key, and it makes the
 task's report to its chords, so a caller keeps waiting. The task itself never runs again.
+
+A stopped task that has no undos can get such a call too, which only waits for the tasks that it has called. Suppose
+that `render` has a permit, and is cancelled while it waits for `use_machine`. The call keeps that permit until
+`use_machine` has ended and been undone. `render` is only marked as `kept_by` the call, so a retry of its own caller can
+run it again.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
+from outbox_core.engine.model.awaited import awaited_tasks, may_be_undone
 from outbox_core.engine.model.causes import UNDOING
-from outbox_core.engine.model.effect import RESTORED, NewTask
+from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import BULK_UNDO_RANK, OrderingKey
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, DISCARDED, RAISED
 from outbox_core.engine.model.states import State
@@ -21,7 +28,7 @@ from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.chord_writes import Part
 from outbox_core.engine.workflows.ending import calls_after_operator
 from outbox_core.engine.workflows.places import Place
-from outbox_core.engine.workflows.steps import plain_message
+from outbox_core.engine.workflows.steps import CALLERS_UNDO, plain_message
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -39,7 +46,7 @@ def is_undo_due(task: StoredEffect, *, has_failed_itself: bool = False) -> bool:
 
     A failure counts only if the task `has_failed_itself`, as opposed to by one of the outbox's own errors.
     """
-    if not _may_be_undone(task):
+    if not may_be_undone(task):
         return False
     on_failure = [undo.on_failure for undo in task.undos]
     if task.state == State.FAILED:
@@ -51,12 +58,13 @@ def is_undo_due(task: StoredEffect, *, has_failed_itself: bool = False) -> bool:
 
 def is_undone_if_cancelled(task: StoredEffect) -> bool:
     """Return whether a task has failed and still has undos, which a revocation or its deadline starts."""
-    return task.state == State.FAILED and _may_be_undone(task)
+    return task.state == State.FAILED and may_be_undone(task)
 
 
-def _may_be_undone(task: StoredEffect) -> bool:
-    is_restored = task.state == State.FAILED and task.error_class == RESTORED  # An operator must review it.
-    return task.has_undo and not task.skips_undo and not is_restored
+def _passes_key(task: StoredEffect) -> bool:
+    """Return whether a task's undo needs its ordering key. It does not if the task was cancelled before its turn."""
+    has_worked = task.steps or task.is_replacement or any(undo.name != CALLERS_UNDO for undo in task.undos)
+    return bool(task.ordering_key and (has_worked or not task.lacked_key))
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +81,21 @@ class Undoing:
         """Return what to store instead of `calls`, which follow a task's end. `task` is read after that write."""
         if is_undo_due(task, has_failed_itself=has_failed_itself):
             return self.start(task, queue, calls)
+        if self._must_await_calls(task):
+            return self.start(task, queue, calls, only_keeps=True)
         return list(calls)
+
+    def _must_await_calls(self, task: StoredEffect) -> bool:
+        """Return whether a stopped task must pass on nothing before the tasks that it has called have ended."""
+        if not (task.state == State.DONE and task.was_stopped and task.waiting_calls) or task.skips_undo:
+            return False
+        if task.undone_by or task.outcome not in CANCELLED_OUTCOMES:
+            return False
+        if task.ordering_key or task.lasting_permit:
+            return True
+        read = partial(self.effects.relatives, transaction=self.transaction)
+        called = awaited_tasks(read, task) if task.members or task.unique_key else ()
+        return any(one.has_undo or one.undone_by for one in called)  # This transaction may be starting their undos.
 
     def after_discard(self, tasks: Sequence[StoredEffect]) -> list[NewTask]:
         """Return the calls that follow the cancellation of failed tasks, which are read after that write."""
@@ -84,10 +106,13 @@ class Undoing:
                 calls += self.start_if_due(task, task.queue, reports)
         return calls
 
-    def start(self, task: StoredEffect, queue: str, calls: Sequence[NewTask] = ()) -> list[NewTask]:
+    def start(
+        self, task: StoredEffect, queue: str, calls: Sequence[NewTask] = (), *, only_keeps: bool = False
+    ) -> list[NewTask]:
         """Mark a task as undone. Returns its call of UNDO, and the other `calls` without the reports to its chords."""
         parts = [call.chord_write for call in calls if isinstance(call.chord_write, Part)]
         place = task.place
+        has_key = _passes_key(task)
         undo = NewTask(
             tenant_id=task.tenant_id,
             task_id=self.entropy.token(),
@@ -95,13 +120,13 @@ class Undoing:
             message=plain_message(task.task_id),
             queue=broker_queue(queue),
             default_queue=task.default_queue,
-            key=OrderingKey(task.ordering_key, blocks=False) if task.ordering_key else None,
-            kept_position=task.key_position,
+            key=OrderingKey(task.ordering_key, blocks=False) if has_key else None,
+            kept_position=task.key_position if has_key else 0,
             rank=BULK_UNDO_RANK if task.rank == BULK_UNDO_RANK else 0,
             trace={UNDOING: "1"},
             members=task.members if parts else (),
             place=Place(root=(place and place.root) or task.task_id, parent=task.task_id),
             lasting_permit=task.lasting_permit,
         )
-        self.effects.mark_undone(self.transaction, task.effect_id, undo.task_id, parts)
+        self.effects.mark_undone(self.transaction, task.effect_id, undo.task_id, parts, only_keeps=only_keeps)
         return [*(call for call in calls if not isinstance(call.chord_write, Part)), undo]

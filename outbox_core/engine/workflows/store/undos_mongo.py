@@ -28,10 +28,18 @@ class UndoWrites(StepWrites, UniqueKeys):
         update = {"$set": {**fields, "has_undo": True}} if has_undo else {"$set": fields, "$unset": {"has_undo": ""}}
         self._write_in_run(claim, update)
 
-    def mark_undone(self, transaction: Transaction, effect_id: str, undo_id: str, parts: Sequence[Part] = ()) -> None:
+    def mark_undone(
+        self,
+        transaction: Transaction,
+        effect_id: str,
+        undo_id: str,
+        parts: Sequence[Part] = (),
+        *,
+        only_keeps: bool = False,
+    ) -> None:
         reports = [{name: getattr(part, name) for name in _REPORTED} for part in parts]
         fields = {
-            "undone_by": {"$literal": undo_id},
+            "kept_by" if only_keeps else "undone_by": {"$literal": undo_id},
             "undo_reports": {"$literal": reports} if reports else "$$REMOVE",
             "has_undo": "$$REMOVE",
             DEADLINE_AT: "$$REMOVE",

@@ -52,6 +52,7 @@ _RELATIONS = [
     "place",
     "debounce_key",
     "undone_by",
+    "kept_by",
     CHUNKS,
     f"trace.{KEPT_AS}",
 ]

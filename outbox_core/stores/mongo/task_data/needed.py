@@ -59,7 +59,8 @@ class NeededTasks(TaskCollections):
 
     def _with_undo_in(self, rows: Sequence[StoredEffect], states: Collection[State]) -> set[str]:
         """Return the ids of the tasks whose call of `outbox.undo` is in one of these states."""
-        undo_keys = {row.effect_id: task_key(self._tenant, row.undone_by) for row in rows if row.undone_by}
+        undo_ids = {row.effect_id: row.undone_by or row.kept_by for row in rows}
+        undo_keys = {effect_id: task_key(self._tenant, undo_id) for effect_id, undo_id in undo_ids.items() if undo_id}
         with translated():
             found = self._values("_id", undo_keys.values(), self._in_states(states))
         return {effect_id for effect_id, undo_key in undo_keys.items() if undo_key in found}
