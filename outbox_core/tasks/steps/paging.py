@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.stored_queues import is_paged
 from outbox_core.engine.workflows.pages import is_enough_for_page, movable_steps, ranges_with_page
+from outbox_core.engine.workflows.steps import MAX_STEP_BYTES
 from outbox_core.engine.workflows.store.pages import new_page
 from outbox_core.tasks.steps.undoing import UndoingStepLog
 
@@ -54,14 +55,24 @@ class PagingStepLog(UndoingStepLog):
         with self._writing:
             self._move_steps()
 
+    def _require_room(self, step: StoredStep, freed: int = 0) -> None:
+        """Parallel steps can finish faster than they are moved, so those that are about to move do not count."""
+        with self._lock:
+            is_parallel = len(self.in_progress) > 1 and self._in_document
+            movable = sum(self._in_document[position].size for position in self._movable()) if is_parallel else 0
+            super()._require_room(step, freed + min(movable, MAX_STEP_BYTES))
+
+    def _movable(self) -> dict[int, int]:
+        # The task `outbox.undo` of release 0.7.0 reads the results of undos from the document.
+        needed = {(undo.name, undo.step_number) for undo in self._undos.values() if undo.signature}
+        needed |= {step.key for step in self._workflow.set_aside}  # The late end of an abandoned call looks for it.
+        return movable_steps(self._in_document, needed, self.now())
+
     def _move_steps(self) -> None:
         with self._lock:
             if self.path.expected is not None or not is_enough_for_page(self._in_document):
                 return
-            # The task `outbox.undo` of release 0.7.0 reads the results of undos from the document.
-            needed = {(undo.name, undo.step_number) for undo in self._undos.values() if undo.signature}
-            needed |= {step.key for step in self._workflow.set_aside}  # The late end of an abandoned call looks for it.
-            movable = movable_steps(self._in_document, needed, self.now())
+            movable = self._movable()
             steps = {position: replace(self._in_document[position], pages=()) for position in movable}
         if not is_enough_for_page(steps) or not self._may_have_pages():
             return

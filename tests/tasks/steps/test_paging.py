@@ -291,10 +291,11 @@ def test_parallel_steps_do_not_fill_the_document(flows, method):
         return TEXT
 
     async def code(step):
-        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * count))
+        patcher.setattr(asyncio.get_running_loop(), "_default_executor", executor)
         return len(await asyncio.gather(*(getattr(step, method)(f"read {at}", read) for at in range(count))))
 
-    service.start(code)
+    with ThreadPoolExecutor(2 * count) as executor, pytest.MonkeyPatch.context() as patcher:
+        service.start(code)
     assert (service.state, service.error) == ("succeeded", "")
 
 
