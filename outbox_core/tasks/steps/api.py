@@ -363,7 +363,7 @@ def _log_of(task: Any) -> StepLog:
     if task.transactional or getattr(caller, "transactional", False):
         raise _NoStepsError(
             f"task {task.name}: a transactional task has no steps; remove transactional=True from "
-            f"{(task if task.transactional else caller).name}, and then use self.step.transaction for its writes"
+            f"{(task if task.transactional else caller or task).name}, and then use self.step.transaction for its writes"
         )
     if task.outbox_flow.batch or running_batch.get() is not None:
         raise _NoStepsError(
