@@ -360,10 +360,11 @@ def _log_of(task: Any) -> StepLog:
     """A task that another one calls as a function shares that one's steps."""
     attempt = current_attempt.get()
     caller = calling_task(task.app) or (attempt.task if attempt else None)
-    if task.transactional or getattr(caller, "transactional", False):
+    owner = task if task.transactional or caller is None else caller
+    if getattr(owner, "transactional", False):
         raise _NoStepsError(
             f"task {task.name}: a transactional task has no steps; remove transactional=True from "
-            f"{(task if task.transactional else caller or task).name}, and then use self.step.transaction for its writes"
+            f"{owner.name}, and then use self.step.transaction for its writes"
         )
     if task.outbox_flow.batch or running_batch.get() is not None:
         raise _NoStepsError(
