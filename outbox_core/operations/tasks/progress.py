@@ -54,7 +54,9 @@ def task_progress(store: Store, task_id: str, tenant_id: str | None) -> TaskProg
         found = store.workflows.progress(tenant_id, [task_id], _FIELDS) if is_event_id(task_id) else ()
     if len(found) != 1 or found[0].outcome == RELAYED:  # It may be a merged call, a match or an effect id.
         whole = find_task(store, task_id, tenant_id)
-        found = store.workflows.progress(whole.tenant_id, [whole.task_id], _FIELDS) or [whole]
+        found = [whole]
+        with UnlessIndexIsPending():
+            found = store.workflows.progress(whole.tenant_id, [whole.task_id], _FIELDS) or found
     task = found[0]
     state = _of_replacement(store, task) if task.is_continued else task_state(task, store.maintenance.estimated_now())
     step = ""

@@ -88,9 +88,11 @@ class OutputMethods(OutboxBase):
 
         The page may be shorter although more items follow. Raises EffectNotFoundError.
         """
+        from outbox_core.engine.mongo.features import UnlessIndexIsPending  # noqa: PLC0415 - it imports the driver
+
         cursor = _cursor(task_id, 0 if after is None else after, tenant)
         _require_number("limit", limit, least=1)
-        with suppress(EffectNotFoundError):
+        with suppress(EffectNotFoundError), UnlessIndexIsPending():
             return self._page(cursor, limit, is_last=after is None)
         if self._unstored_call(cursor.wanted):
             return OutputPage((), has_ended=False)
