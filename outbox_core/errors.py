@@ -67,6 +67,9 @@ class InvalidInputError(DefinitiveError):
 class StrictModeError(InvalidInputError):
     """A check has refused the code. The message ends with the entry of `allow` that exempts it."""
 
+    key = ""
+    """That entry of `allow`."""
+
 
 class OutboxWarning(UserWarning):
     """A check has failed that is only reported."""

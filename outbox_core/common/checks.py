@@ -132,7 +132,9 @@ class Checks:
     def _raise_if_refused(self, finding: Finding) -> None:
         if self.refuses(finding.check, finding.subject):
             detail = f"{finding.detail} (id {finding.example})" if finding.example else finding.detail
-            raise StrictModeError(str(replace(finding, detail=detail)))
+            error = StrictModeError(str(replace(finding, detail=detail)))
+            error.key = finding.key
+            raise error
 
     def _warn(self, finding: Finding, place: _Place) -> None:
         registry = self._warned.setdefault(place.filename, {})

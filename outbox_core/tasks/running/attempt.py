@@ -60,7 +60,6 @@ from outbox_core.tasks.running.revocation_watch import RevocationWatch
 from outbox_core.tasks.running.run_retry import RunRetry
 from outbox_core.tasks.running.run_state import RunState
 from outbox_core.tasks.running.run_steps import RunSteps
-from outbox_core.tasks.sending.older_workers import check_workers_of_0_7
 from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.uses import failing_if_refused, forget_uses, raise_refusal
@@ -391,8 +390,6 @@ class Attempt:
     ) -> Outcome | None:
         """Call the body and its links. Returns the outcome if a step has ended the run."""
         self._state.transaction = current_transaction.get()
-        if self.run.call.lasting_permit:
-            check_workers_of_0_7(self.task, 'has a limit with until="finished"')
         soft_limit = None
         if soft and (hard is None or soft <= hard):
             soft_limit = (soft, SoftTimeLimitExceeded)

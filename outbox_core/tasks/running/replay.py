@@ -161,7 +161,7 @@ class Replay(Attempt):
         if isinstance(error, BotOverstayedError):
             return f"code that took longer than {TIME_LIMIT.total_seconds():g} s"
         if isinstance(error, StrictModeError):
-            return f"the check {str(error).rpartition(' ')[2]}"
+            return f"the check [{error.key}]"
         place = place_of(error, self.task.__module__)
         return f"the exception {type(error).__name__}" + (f" in {place}" if place else "")
 

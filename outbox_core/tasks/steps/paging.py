@@ -63,9 +63,7 @@ class PagingStepLog(UndoingStepLog):
             super()._require_room(step, freed + min(movable, MAX_STEP_BYTES))
 
     def _movable(self) -> dict[int, int]:
-        # The task `outbox.undo` of release 0.7.0 reads the results of undos from the document.
-        needed = {(undo.name, undo.step_number) for undo in self._undos.values() if undo.signature}
-        needed |= {step.key for step in self._workflow.set_aside}  # The late end of an abandoned call looks for it.
+        needed = {step.key for step in self._workflow.set_aside}  # The late end of an abandoned call looks for it.
         return movable_steps(self._in_document, needed, self.now())
 
     def _move_steps(self) -> None:
@@ -74,7 +72,7 @@ class PagingStepLog(UndoingStepLog):
                 return
             movable = self._movable()
             steps = {position: replace(self._in_document[position], pages=()) for position in movable}
-        if not is_enough_for_page(steps) or not self._may_have_pages():
+        if not is_enough_for_page(steps) or is_built_in(self.task.name):
             return
         page = new_page(self.run.effect.effect_id, steps)
         ranges = ranges_with_page(self._in_document, movable, page.chunk_id)
@@ -86,10 +84,3 @@ class PagingStepLog(UndoingStepLog):
             size = sum(self._in_document.pop(position).size for position in steps)
             self._size -= size
             self._paged_size += size
-
-    def _may_have_pages(self) -> bool:
-        """While a worker of release 0.7.0 runs, a rollback is likely, and that worker could not take the task."""
-        if self.has_pages:
-            return True
-        workers = self._patiently(self.task.app.outbox.store.workers.recent)
-        return not is_built_in(self.task.name) and not any(one.alive and one.is_0_7_0_or_older for one in workers)

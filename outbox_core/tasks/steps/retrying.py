@@ -26,7 +26,6 @@ from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.errors import RetryLater, StepTimeoutError, StrictModeError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import wrap_inside_autoretry
-from outbox_core.tasks.sending.older_workers import check_workers_of_0_7
 from outbox_core.tasks.steps.call_retries import is_stopped_for_good
 from outbox_core.tasks.steps.causes import StepsAfterErrors, errors_in, wrapped_errors
 from outbox_core.tasks.steps.log import WAITS, Suspension
@@ -143,12 +142,6 @@ class RetryingStepLog(PagingStepLog):
         if own is None or own.soft_time_limit is None:
             return function
         return with_time_limit(function, own.soft_time_limit, self.run.runtime)
-
-    def before_work(self) -> None:
-        """Also check for a worker that could end this task's call, and not tell the caller that its error is final."""
-        super().before_work()
-        if self._options and self.run.call.members:
-            check_workers_of_0_7(self.task, "uses step.using while another task waits for it")
 
     def call(self, step: StoredStep, signature: Any, *, propagate: bool) -> Any:
         """Also note that a call has an undo, which releases what its task would need in order to run again."""

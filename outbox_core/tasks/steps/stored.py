@@ -232,7 +232,7 @@ class StoredStepLog(StepLog):
         return self.result(step)
 
     def _record_outcomes(self, step: StoredStep) -> StoredStep:
-        """Replace a call's error by each task's result or error. The worker that ended it may be of release 0.7.0."""
+        """Replace a call's error by each task's result or error."""
         effects = self.run.store.effects
         chord = self._patiently(partial(effects.chord, step.chord_id))
         if chord is None:
