@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import importlib
-import sys
 from typing import TYPE_CHECKING, Any
 
-from outbox_core._compat.paths import FormerPathImporter
 from outbox_core.common.library_errors import explaining_missing_names
 
 if TYPE_CHECKING:
-    from outbox_core._compat.methods import TurnReport as TurnReport
     from outbox_core.admin.dead_letters import DeadLetter as DeadLetter
     from outbox_core.admin.dead_letters import SettleReport as SettleReport
     from outbox_core.admin.pausing import Resumed as Resumed
@@ -94,8 +91,6 @@ if TYPE_CHECKING:
     from outbox_core.worker.celery.install import install as install
     from outbox_core.worker.lifecycle_consumer import LifecycleConsumer as LifecycleConsumer
 
-sys.meta_path.insert(0, FormerPathImporter())
-
 _EXPORTS = {
     "boards.api": "Boards",
     "boards.changes": "CardChanged ColumnChanged",
@@ -140,7 +135,6 @@ _EXPORTS = {
     "tasks.typed": "AsyncDurableTask durable_task",
     "telemetry.context": "log_context",
     "telemetry.metrics": "Overview",
-    "_compat.methods": "TurnReport",
     "worker.celery.install": "install",
     "worker.lifecycle_consumer": "LifecycleConsumer",
     "engine.run.slice": "SliceReport",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Self
 
-from outbox_core._compat.methods import FormerMethods
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.process import renewed
 from outbox_core.engine.model.effect import DEFAULT_TENANT
@@ -59,7 +58,6 @@ class Outbox(
     LimitMethods,
     BackfillMethods,
     PauseMethods,
-    FormerMethods,
     WorkerMethods,
 ):
     """An outbox on one database.

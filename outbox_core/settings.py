@@ -27,8 +27,7 @@ from pydantic import BeforeValidator, Field, InstanceOf, PrivateAttr, SecretStr,
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
 from outbox_core.common.ids import is_id
-from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION, Limits
-from outbox_core.common.limits import parse_duration as parse_duration  # noqa: PLC0414 - public since release 0.1.0
+from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION, Limits, parse_duration
 from outbox_core.common.redaction import safe_repr
 from outbox_core.errors import ConfigurationError
 

@@ -37,13 +37,6 @@ A parent stopped between receiving a task and starting it never reads them. The 
 30 seconds, after which many supervisors kill it. Unread results stay in the pipe, so a short wait loses nothing.
 """
 
-_ROUTES = {
-    "outbox.drain_tenant": {"queue": DRAIN},
-    **{f"outbox.{name}": {"queue": EFFECTS} for name in ("run_turn", "run_tasks", "run_slice")},
-    **{f"outbox.{name}": {"queue": LIFECYCLE} for name in ("poll_consumer", "wake_consumers", "prune_more")},
-    **{tick.task: {"queue": tick.queue} for tick in TICKS},
-}
-
 
 class WorkerApp(Celery):
     """The outbox's app, which shares its processes and environment with the application's own."""
@@ -110,7 +103,7 @@ app.conf.update(
     task_queues=[Queue(name) for name in (DRAIN, EFFECTS, LIFECYCLE, MAINTENANCE)],  # type: ignore[no-untyped-call]  # kombu's
     task_default_queue=MAINTENANCE,
     task_create_missing_queues=False,
-    task_routes=_ROUTES,
+    task_routes={tick.task: {"queue": tick.queue} for tick in TICKS},
     worker_consumer="tasks.consumer:Consumer",
     worker_disable_prefetch=True,
     worker_prefetch_multiplier=1,

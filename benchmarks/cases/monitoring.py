@@ -35,8 +35,8 @@ TENANTS = 100
 STATES = ["done"] * 5 + ["pending"] * 3 + ["failed", "paused"]
 PAGES = (
     "", "/tasks", "/tasks?state=failed&name=task-3", "/tasks?name=absent", "/tasks?search=absent", "/task?id=7",
-    "/action?do=retry-tasks", "/workers", "/schedules", "/events", "/effects", "/effects?state=done",
-    "/effects?state=paused", "/effects?state=failed&tenant=tenant-7", "/effects?state=done&bot=absent", "/effects?id=7",
+    "/action?do=retry-tasks", "/workers", "/schedules", "/events", "/tasks?state=succeeded",
+    "/tasks?state=paused", "/tasks?state=failed&tenant=tenant-7", "/tasks?state=succeeded&name=absent",
     "/effect?id=tenant-7|%23task|7", "/dead", "/dead?bot=absent", "/dead?error_class=Absent", "/action?do=replay-all",
     "/subscriptions", "/consumers", "/pauses", "/errors", "/errors?name=task-3&since=1d", "/tasks?error=KeyError",
     "/tasks?error=OSError&error_at=shop.py:1", "/action?do=retry-tasks&error=OSError", "/workflows",

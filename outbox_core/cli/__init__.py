@@ -51,8 +51,7 @@ _SECTIONS = {
     "Commands for events": _EVENT_COMMANDS,
     "Commands for bots and boards": _BOT_COMMANDS,
 }
-_COMMANDS = {**_TASK_COMMANDS, "signal": "outbox_core.cli.signal:signal", **_EVENT_COMMANDS, **_BOT_COMMANDS}
-"""`signal` is short for `tasks signal`, and the help does not list it."""
+_COMMANDS = {**_TASK_COMMANDS, **_EVENT_COMMANDS, **_BOT_COMMANDS}
 
 EXIT_CODES = """\b
 Exit codes:

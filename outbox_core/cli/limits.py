@@ -18,8 +18,8 @@ from outbox_core.cli.output import (
     print_json,
     print_result,
     print_table,
-    say,
 )
+from outbox_core.common.terminal import say
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.operations.limits import rollback
 from outbox_core.operations.limits.api import parse_values, release_and_describe

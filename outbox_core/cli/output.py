@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.common.terminal import printable
-from outbox_core.common.terminal import say as say  # noqa: PLC0414 - a released path
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -238,19 +238,10 @@ class Limits:
             "{consumer_poll} must be at most {consumer_idle_cap}": self.consumer_poll <= self.consumer_idle_cap,
         }
 
-    def queue_hold(self, others: int) -> timedelta:
-        """Unused; kept for programs written for earlier releases."""
-        return max(self.slot_hold, min(2 * others * self.slice_time, self.tick_expiry))
-
     @property
     def allows_large_calls(self) -> bool:
         """Whether a call may exceed `max_event_bytes`, because that is either not set or has been raised."""
         return self.max_event_bytes is DEFAULT_EVENT_BYTES or self.max_event_bytes > DEFAULT_EVENT_BYTES
-
-    @property
-    def longest_hold(self) -> timedelta:
-        """Unused; kept for programs written for earlier releases."""
-        return max(self.slot_hold, self.tick_expiry)
 
     def idle_delay(self, idle_polls: int) -> timedelta:
         """Return a consumer's delay, before jitter, after this many consecutive empty polls."""

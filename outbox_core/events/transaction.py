@@ -96,13 +96,7 @@ class OutboxTransaction(CheckedTransaction):
     tenant's later events only briefly. After the commit, `published` has the sequence numbers.
     """
 
-    def __init__(
-        self,
-        store: TenantStore,
-        runtime: Runtime,
-        transaction: Transaction,
-        unused: object = None,  # noqa: ARG002 - a released parameter
-    ) -> None:
+    def __init__(self, store: TenantStore, runtime: Runtime, transaction: Transaction) -> None:
         self._store = store
         self._runtime = runtime
         self._transaction = transaction

@@ -38,7 +38,6 @@ _ROUTES = {
     "/limit": limit_pages.LimitPage,
     "/events": event_pages.EventsPage,
     "/event": event_pages.EventPage,
-    "/effects": task_pages.EffectsPage,
     "/effect": task_pages.TaskDetailPage,
     "/dead": pages.DeadLettersPage,
     "/delivery": pages.DeliveryPage,

@@ -38,10 +38,7 @@ class EventsPage(Page):
 
     def _variables(self) -> dict[str, Any]:
         filters = event_filters(self)
-        after = self.given("after")
-        if "@" not in after:  # A link from release 0.4.0 has a number or a tenant here.
-            after = ""
-        page = event_query(self, filters).page(after=after, limit=ROWS)
+        page = event_query(self, filters).page(after=self.given("after"), limit=ROWS)
         is_costly = "search" in filters or page.stopped_early
         tenants = [] if filters else list(islice(self.outbox.tenants(), ROWS + 1))
         overview = self.overview()

@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, is_built_in, is_event_id, join_key, split_key
 from outbox_core.engine.model.effect import TASK
-from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.workers import current_workers, node_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError, OutboxError
 from outbox_core.flower.alarms import alarm_links
@@ -26,7 +24,7 @@ from outbox_core.operations.paging import tasks_by_key
 from outbox_core.operations.relay import backlog_notice, needs_attention, unknown_task_hint
 from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.tasks.display import similar_names
-from outbox_core.tasks.states import STORED_STATES, TaskState
+from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.task import is_durable
 from outbox_core.telemetry.meters import REST, Alarm
 from outbox_core.telemetry.task_runs import By, RecentRuns, Series
@@ -214,23 +212,6 @@ class TasksPage(_TaskViewPage):
             return []
         names = {*counted, *self.capp.tasks, *(self.count("names", self.outbox.task_names) or ())}
         return similar_names(name, names)
-
-
-class EffectsPage(TasksPage):
-    """The same list under the parameters of an earlier release."""
-
-    def _variables(self) -> dict[str, Any]:
-        stored = self.given("state") or State.PENDING
-        states = ",".join(one for one in TaskState if stored in STORED_STATES[one]) or stored
-        terms = {"name": self.given("bot"), "state": {"claimed": "running", "blocked": "blocked"}.get(stored, states)}
-        if wanted := self.given("id"):
-            effects = map(StoredEffect, self.outbox.find_effects(wanted, self.scope or None))
-            found = " ".join(effect.effect_id for effect in effects)
-            terms = dict.fromkeys(("state", "since", "until"), "") | ({"row": found} if found else {"event": wanted})
-        arguments = {name: [text.encode()] for name, text in terms.items()}
-        self.request.arguments.update(arguments)
-        self.request.query_arguments.update(arguments)
-        return super()._variables()
 
 
 class ErrorsPage(_TaskViewPage):

@@ -15,6 +15,7 @@ from kombu.utils import json as celery_json
 from outbox_core.common.ids import is_object_id, split_key
 from outbox_core.common.limits import EVENT_BYTES_CEILING, MAX_CALL_BYTES, MAX_CANVAS_BYTES
 from outbox_core.common.payload import json_bytes
+from outbox_core.common.pickles import former_modules
 from outbox_core.common.redaction import MAX_ARGUMENT_DEPTH
 from outbox_core.engine.model.call_messages import ENCODED
 from outbox_core.engine.model.chunks import LARGE, Encoded, is_large, joined, listed_chunks, split, without_moved
@@ -206,7 +207,8 @@ def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
             raise ContentDisallowed(f"Refusing to deserialize untrusted content of type json ({_JSON})")
         return request
     content_type, encoding, data = request.pop(ENCODED)
-    body = call_serializer(serialization.loads, base64.b64decode(data), content_type, encoding, accept=accepted)
+    with former_modules():
+        body = call_serializer(serialization.loads, base64.b64decode(data), content_type, encoding, accept=accepted)
     args, kwargs, embedded = body
     if request.pop(WITHOUT_CANVAS, False):
         embedded = {}

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
-from outbox_core.admin.retention import MAX_QUEUED, Pass, prune_events
-from outbox_core.common.ids import ALL_TENANTS, is_id, require_id
+from outbox_core.admin.retention import Pass, prune_events
+from outbox_core.common.ids import require_id
 from outbox_core.engine.model.hints import NoHints
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.handlers import observers
@@ -16,7 +16,7 @@ from outbox_core.telemetry.context import bound
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.engine.limits.claiming.admission import Admission
     from outbox_core.engine.run.slice import SliceReport
@@ -31,10 +31,7 @@ _T = TypeVar("_T")
 
 
 class WorkerMethods(Wiring):
-    """The worker's part of `Outbox`. Arguments may come from messages; invalid ones are logged and ignored.
-
-    `token` arguments are accepted for programs written for earlier releases, and have no effect.
-    """
+    """The worker's part of `Outbox`. An invalid id, as from a damaged document, is logged and ignored."""
 
     def drain_tick(self) -> None:
         """Tell `offers` about every tenant with undrained events."""
@@ -59,7 +56,7 @@ class WorkerMethods(Wiring):
             with self._task_scope(description):
                 tick(self.store, self._dispatch_runtime)
 
-    def drain_tenant(self, tenant: object, token: object = None) -> DrainReport | None:
+    def drain_tenant(self, tenant: object) -> DrainReport | None:
         """Drain one tenant for about SLICE_TIME. Returns None if it is paused or an argument is invalid."""
         from outbox_core.events.drain import drain_tenant
         from outbox_core.events.staged_events import relay_tenant
@@ -69,9 +66,9 @@ class WorkerMethods(Wiring):
                 relay_tenant(store, runtime)
             return drain_tenant(store, runtime)
 
-        return self._for_tenant("drain_tenant", "a drain", work, tenant, token)
+        return self._for_tenant("a drain", work, tenant)
 
-    def run_slice(self, tenant: object, token: object = None, queue: str = "") -> SliceReport | None:
+    def run_slice(self, tenant: object, *, queue: str = "") -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
         from outbox_core.engine.run.slice import run_slice
         from outbox_core.tasks.sending.staged_calls import unblock_and_relay
@@ -83,7 +80,7 @@ class WorkerMethods(Wiring):
             runtime.controls.note_new_calls()
             return run_slice(store, runtime, queue, self._admission(runtime, queue))
 
-        return self._for_tenant("run_slice", "a slice", work, tenant, token)
+        return self._for_tenant("a slice", work, tenant)
 
     def _admission(self, runtime: Runtime, queue: str) -> Admission | None:
         from outbox_core.engine.limits.claiming.admission import Admission
@@ -109,21 +106,18 @@ class WorkerMethods(Wiring):
                     self.prune_more("events", "", [])
                 self.prune_more(f"{what}.audit", "", [])
 
-    def prune_more(self, what: object, after: object, queued: object) -> None:
-        """Continue pruning where another process stopped."""
+    def prune_more(self, what: str, after: str | None, queued: Sequence[str]) -> None:
+        """Continue pruning where an earlier call has stopped. The arguments are the fields of a `Pass`."""
         from outbox_core.lifecycle.ticks import prune_audit, prune_streams
 
-        if not (isinstance(queued, list) and all(map(_is_owner, queued)) and (after in (None, "") or _is_owner(after))):
-            _logger.warning("a message for prune_more was refused: it does not list tenants")
-            return
-        start = Pass(str(what), None if after is None else str(after), queued[:MAX_QUEUED])
+        start = Pass(what, after, queued)
         with self._task_scope("pruning"):
             audited = {f"{name}.audit": one for name, one in self._streams.items()}
-            if database := self._streams.get(start.what):
+            if database := self._streams.get(what):
                 prune_streams(database, self._dispatch_runtime, start)
-            elif start.what == "events" and self._process.store and (keep := self._settings.event_retention):
+            elif what == "events" and self._process.store and (keep := self._settings.event_retention):
                 prune_events(self.store.maintenance.retention, self._dispatch_runtime, start, keep)
-            elif (keep := self._settings.audit_retention) and (database := audited.get(start.what)):
+            elif (keep := self._settings.audit_retention) and (database := audited.get(what)):
                 prune_audit(database, self._dispatch_runtime, start, keep)
 
     @property
@@ -134,23 +128,22 @@ class WorkerMethods(Wiring):
         """Dispatch a poll for each of the tenant's idle consumers."""
         from outbox_core.lifecycle.ticks import wake_consumers
 
-        message = self._parse_message("wake_consumers", tenant, None)
-        if message is not None:
-            with self._task_scope(f"waking the consumers of tenant {message[0]}", lifecycle=True):
-                wake_consumers(self.lifecycle.tenant(message[0]), self._dispatch_runtime)
+        if tenant_id := _valid_id(tenant, "tenant"):
+            with self._task_scope(f"waking the consumers of tenant {tenant_id}", lifecycle=True):
+                wake_consumers(self.lifecycle.tenant(tenant_id), self._dispatch_runtime)
 
     def poll_consumer(self, tenant: object, consumer: object) -> PollReport | None:
         """Deliver events to one consumer for about a second, and dispatch another poll if more remain.
 
-        Returns None if the message is invalid or this process has no observer for the consumer.
+        Returns None if an id is invalid or this process has no observer for the consumer.
         """
         from outbox_core.lifecycle.poll import observe_lifecycle
 
-        message = self._parse_message("poll_consumer", tenant, consumer)
-        observer = observers.get(message[1]) if message and message[1] else None
-        if message is None or observer is None:
+        tenant_id = _valid_id(tenant, "tenant")
+        observer = observers.get(_valid_id(consumer, "consumer"))
+        if not tenant_id or observer is None:
             return None
-        store = self.lifecycle.tenant(message[0])
+        store = self.lifecycle.tenant(tenant_id)
         description = f"a poll of consumer {observer.consumer_id} of tenant {store.tenant_id}"
         log_fields = {"tenant": store.tenant_id, "consumer": observer.consumer_id, "worker": self.runtime.worker}
         with bound(**log_fields), self._task_scope(description, lifecycle=True):
@@ -160,17 +153,12 @@ class WorkerMethods(Wiring):
         return report
 
     def _for_tenant(
-        self,
-        task: str,
-        description: str,
-        work: Callable[[TenantStore, Runtime], _T | None],
-        tenant: object,
-        token: object,
+        self, description: str, work: Callable[[TenantStore, Runtime], _T | None], tenant: object
     ) -> _T | None:
-        message = self._parse_message(task, tenant, token)
-        if message is None:
+        tenant_id = _valid_id(tenant, "tenant")
+        if not tenant_id:
             return None
-        store = self.tenant(message[0])
+        store = self.tenant(tenant_id)
         with (
             bound(tenant=store.tenant_id, worker=self.runtime.worker),
             self._task_scope(f"{description} of tenant {store.tenant_id}"),
@@ -187,19 +175,16 @@ class WorkerMethods(Wiring):
             _logger.warning("%s ended early, and will be repeated: %s", description, error)
             raise
 
-    def _parse_message(self, task: str, tenant: object, token: object) -> tuple[str, str | None] | None:
-        try:
-            return require_id(tenant, "tenant"), None if token is None else require_id(token, "token")
-        except InvalidInputError as error:
-            _logger.warning("a message for %s was refused: %s", task, error)
-            return None
-
     @property
     def _dispatch_runtime(self) -> Runtime:
         runtime = self.runtime
         return runtime if isinstance(self._offers, NoHints) else replace(runtime, hints=self._offers)
 
 
-def _is_owner(value: object) -> bool:
-    """A pause of all tenants is audited under ALL_TENANTS, which is not an id."""
-    return is_id(value) or value == ALL_TENANTS
+def _valid_id(value: object, what: str) -> str:
+    """Return an id, or log why it is invalid and return an empty string."""
+    try:
+        return require_id(value, what)
+    except InvalidInputError as error:
+        _logger.warning("a worker's step was refused: %s", error)
+        return ""

@@ -168,9 +168,9 @@ def await_ticks(beat: Process, count: int = 12) -> None:
     wait_until(lambda: ticks(beat) >= before + count, 30, "more ticks")
 
 
-def received(worker: Process, task: str = r"\S+") -> int:
-    """Count the requests that a worker has logged, of one task or of all."""
-    return len(re.findall(rf"Task {task}\[\S+\] received", worker.log.read_text("utf-8", "replace")))
+def received(worker: Process) -> int:
+    """Count the requests that a worker has logged."""
+    return len(re.findall(r"Task \S+\[\S+\] received", worker.log.read_text("utf-8", "replace")))
 
 
 @contextmanager

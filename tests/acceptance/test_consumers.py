@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import redis
-from celery import Celery
 from pymongo import MongoClient
 from pymongo.errors import AutoReconnect
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.events import LifecycleEvent
-from tests.acceptance.stack import READY_WITHIN, ROOT, STOP_GRACE, Stack, await_ticks, children, received, running_stack
+from tests.acceptance.stack import READY_WITHIN, ROOT, STOP_GRACE, Stack, await_ticks, children, running_stack
 from tests.harness.on_mongo import MongoHarness
 from tests.waiting import wait_until
 
@@ -132,18 +131,12 @@ def test_deletions_of_another_process_reach_a_workers_observers_by_ticks_alone_a
     deploy.delete("before")
     worker, beat = deploy.stack.worker(processes=2), deploy.stack.beat()
     await_ticks(beat)
-    assert received(worker, "outbox.poll_consumer") == 0, "nobody is registered"
     for name, start in (("plain", "beginning"), ("counts", "beginning"), ("batches", "latest")):
         deploy.consumers.register(name, start=start)
     ids = ("plain", "counts", "batches")
     wait_until(lambda: deploy.at_rest(*ids), SEEN_S, "each has begun")
     assert deploy.told("plain.returns") == deploy.told("counts.returns") == ["before"]
     assert deploy.stack._lines("reconciled") == ["batches 4 it starts at the latest event"]
-    # Idle, they cost ticks, and no request of their own.
-    await_ticks(beat)
-    polls = received(worker, "outbox.poll_consumer")
-    await_ticks(beat)
-    assert received(worker, "outbox.poll_consumer") == polls
     deploy.delete("c1")
     with redis.Redis.from_url(redis_server.url) as client:
         client.flushall()
@@ -204,7 +197,7 @@ def test_a_worker_killed_between_an_observers_return_and_its_ack_redelivers_only
 
 @pytest.mark.promise("L06", "L07", "L15")
 def test_only_one_of_two_workers_runs_a_consumer_and_a_shutdown_mid_batch_hands_it_over_at_once(
-    deploy: Deployment, redis_server: EmbeddedRedis
+    deploy: Deployment,
 ) -> None:
     cards = [f"c{number}" for number in range(8)]
     deploy.put(*cards)
@@ -216,10 +209,6 @@ def test_only_one_of_two_workers_runs_a_consumer_and_a_shutdown_mid_batch_hands_
     deploy.delete(*cards)
     beat = deploy.stack.beat()
     wait_until(lambda: deploy.told("plain.begins"), SEEN_S, "one of them is at it")
-    # Whoever is free is told to poll it as well, while the lease is held.
-    sender = Celery("sender", broker=redis_server.url, set_as_current=False)
-    for _ in range(3):
-        sender.send_task("outbox.poll_consumer", kwargs={"tenant": "acme", "consumer": "plain"}, queue="lifecycle")
     await_ticks(beat)
     pid = int(deploy.words("plain.begins")[0][2])
     at_it = next(index for index, pool in enumerate(pools) if pid in pool)

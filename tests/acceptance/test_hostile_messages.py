@@ -87,7 +87,7 @@ def test_a_time_limit_in_a_message_kills_no_bot_and_what_it_links_is_not_publish
     stack.subscribe("acme", "hold-it")
     stack.append("acme")
     assert stack.outbox.drain_tenant("acme") is not None
-    message = honest("outbox.run_slice", tenant="acme")
+    message = honest("outbox.sweep_tick", tenant="acme")
     body = as_json([[], {"tenant": "acme"}, EMBED])
     killing = message._replace(
         body=body, headers={**message.headers, "timelimit": [0.5, 0.5], "eta": None, "callbacks": EMBED["callbacks"]}

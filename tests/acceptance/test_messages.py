@@ -59,7 +59,7 @@ def test_a_pickled_message_is_refused_unread_and_the_worker_works_on(stack: Stac
         queue="effects",
         content_type="application/x-python-serialize",
         content_encoding="binary",
-        headers={"task": "outbox.run_slice", "id": "1", "lang": "py"},
+        headers={"task": "outbox.sweep_tick", "id": "1", "lang": "py"},
     )
     wait_until(lambda: "ContentDisallowed" in worker.log.read_text("utf-8"), what="the refusal in the log")
     stack.subscribe("acme", "note-it")
@@ -100,17 +100,17 @@ def test_forged_and_doubled_messages_run_nothing_twice_and_end_no_worker(stack: 
     before = set(children(worker))
     forger = Forger(stack.broker_url)
     for arguments in HOSTILE:
-        forger.send("outbox.run_slice", arguments, queue="effects")
-        forger.send("outbox.drain_tenant", arguments, queue="drain")
+        forger.send("outbox.sweep_tick", arguments, queue="effects")
+        forger.send("outbox.drain_tick", arguments, queue="drain")
     for tick in ("outbox.drain_tick", "outbox.sweep_tick", "outbox.repair_undrained"):
         for _ in range(20):
             forger.send(tick, {"unknown": [1, 2]}, queue="maintenance")
         forger.send(tick, args=["positional"], queue="maintenance")
     forger.send("outbox.no_such_task", {}, queue="maintenance")
     forger.send("os.system", {"command": "true"}, queue="effects")
-    forger.send("outbox.run_slice", {"tenant": "acme"}, queue="effects", expires=-60)
+    forger.send("outbox.sweep_tick", {"tenant": "acme"}, queue="effects", expires=-60)
     for body in ("not json", "[]", "{}", "[1,2,3]", '[[],"text",{}]', "null", '[[],{"tenant":"acme"},7]'):
-        headers = {"task": "outbox.run_slice", "id": "forged", "lang": "py"}
+        headers = {"task": "outbox.sweep_tick", "id": "forged", "lang": "py"}
         forger.publish(
             body, queue="effects", content_type="application/json", content_encoding="utf-8", headers=headers
         )

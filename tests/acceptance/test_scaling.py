@@ -64,8 +64,9 @@ def test_a_program_that_drives_turns_itself_sends_nothing_to_the_broker(stack, m
     with closing(Outbox.from_settings()) as application:
         application.subscribe("acme", "s", "note-it", mode="board")
         application.append_many("acme", [{"type": "a"}] * 250)
-        assert application.run_turn("acme").worked.claimed == 200
-        assert application.run_turn("acme").drained.reached_seq == 250
+        application.drain_tenant("acme")
+        assert application.run_slice("acme").claimed == 200
+        assert application.drain_tenant("acme").reached_seq == 250
     with redis.Redis.from_url(stack.broker_url) as broker:
         assert broker.keys() == []
 

@@ -82,9 +82,9 @@ def floor_faults(imports):
 
 
 def source_imports():
-    """Include imports for types and inside functions. The package and `_compat` load their names lazily."""
+    """Include imports for types and inside functions. The package loads its names lazily."""
     graph = grimp.build_graph(*PACKAGES, cache_dir=None)
-    modules = {one for one in graph.modules if one != "outbox_core" and not one.startswith("outbox_core._compat")}
+    modules = graph.modules - {"outbox_core"}
     return {module: graph.find_modules_directly_imported_by(module) & modules for module in modules}
 
 

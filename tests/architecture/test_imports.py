@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import importlib
 import os
 import shutil
 import subprocess
@@ -14,7 +13,6 @@ from pathlib import Path
 import pytest
 
 import outbox_core
-from outbox_core._compat.paths import MOVED
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("outbox_core", "tasks")
@@ -103,21 +101,6 @@ def test_the_beat_schedule_is_data_and_imports_nothing_of_ours() -> None:
     assert imported(ROOT / "beat_schedule.py") & set(PACKAGES) == set()
 
 
-@pytest.mark.parametrize("former", MOVED)
-def test_a_former_module_has_the_current_modules_names(former):
-    module = importlib.import_module(f"outbox_core.{former}")
-    for path in MOVED[former].split():
-        current = vars(importlib.import_module(f"outbox_core.{path}"))
-        own = [name for name, value in current.items() if getattr(value, "__module__", "").startswith("outbox_core")]
-        assert own
-        assert all(getattr(module, name) is current[name] for name in own if not name.startswith("_"))
-
-
 @pytest.mark.parametrize("name", outbox_core.__all__)
 def test_every_public_name_can_be_imported(name):
     assert getattr(outbox_core, name)
-
-
-def test_the_former_command_that_finds_the_servers_still_runs():
-    done = subprocess.run([sys.executable, "-m", "outbox_core.embedded"], capture_output=True, text=True, check=True)
-    assert "mongod" in done.stdout

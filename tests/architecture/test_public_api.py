@@ -6,7 +6,7 @@ import pytest
 from tests.acceptance.stack import ROOT
 from tests.acceptance.test_scaling import extract_release
 
-LAST_RELEASE = "1bd8577"
+LAST_RELEASE = "ba860fe"
 
 PUBLIC = {
     "common.limits": ["Limits"],
@@ -22,6 +22,23 @@ PUBLIC = {
     "webhook": None,
 }
 """What users import from other modules than the package, or get from a call. None is all that a module exports."""
+
+ANNOUNCED = [
+    "api.TurnReport: Public object was removed",
+    # `end_unrenewed_runs` and `schedule_grace` now tell whether they are set.
+    "outbox_core.common.limits.Limits.__init__: Parameter default was changed",
+    "outbox_core.common.limits.Limits.__init__: Parameter default was changed",
+    "outbox_core.common.limits.Limits.longest_hold: Public object was removed",
+    "outbox_core.common.limits.Limits.queue_hold: Public object was removed",
+    "outbox_core.events.transaction.OutboxTransaction.__init__: Parameter was removed",
+    "outbox_core.outbox.Outbox.run_shared_slice: Public object was removed",
+    "outbox_core.outbox.Outbox.run_shared_turn: Public object was removed",
+    "outbox_core.outbox.Outbox.run_turn: Public object was removed",
+    "outbox_core.worker.api.WorkerMethods.drain_tenant: Parameter was removed",
+    "outbox_core.worker.api.WorkerMethods.run_slice: Parameter kind was changed",
+    "outbox_core.worker.api.WorkerMethods.run_slice: Parameter was removed",
+]
+"""The breaks that the changelog lists for the next release."""
 
 
 def load(folder):
@@ -68,9 +85,7 @@ def test_nothing_of_the_last_release_is_removed_or_changed(tmp_path):
     paths = list(public_paths(released))
     assert {"Outbox", "install", "testing.OutboxTest", "errors.OutboxError", "dev.EmbeddedMongo"} <= set(paths)
     assert len(api(released, paths).members) == len(paths)
-    # `end_unrenewed_runs` and `schedule_grace` now tell whether they are set.
-    changed_defaults = ["outbox_core.common.limits.Limits.__init__: Parameter default was changed"] * 2
-    assert breakages(released, load(ROOT), paths) == changed_defaults
+    assert breakages(released, load(ROOT), paths) == ANNOUNCED
 
 
 SAMPLE = "class Base:\n    def send(self, name, *, tenant=None): ...\n\nclass Outbox(Base): ...\n"

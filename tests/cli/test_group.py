@@ -36,7 +36,7 @@ COMMANDS = [
     ["ingest"],
     ["stats"],
     ["audit"],
-    ["signal"],
+    ["tasks", "signal"],
     *(["subscriptions", name] for name in ("add", "list", "disable", "enable", "remove")),
     *(["boards", name] for name in ("add", "list", "show", "bind", "unbind", "rename-column", "remove-column")),
     *(["cards", name] for name in ("add", "list", "show", "move", "label", "archive", "restore", "delete")),

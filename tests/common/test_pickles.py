@@ -1,13 +1,23 @@
-"""Objects that release 0.7.0 has pickled, without the fields that are newer."""
+"""Objects that earlier releases have pickled: in modules that have moved, or without the fields that are newer."""
 
+import base64
+import importlib
+import json
 import pickle
+import sys
 from datetime import UTC, datetime
 
 import pytest
+from celery import Celery
 
-from outbox_core import Pause
+from outbox_core import Limit, Pause
+from outbox_core.common.pickles import MOVED, former_modules
+from outbox_core.engine.model.call_messages import ENCODED
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.settings import Settings
+from outbox_core.tasks.serialization import decode_message
 from outbox_core.telemetry.metrics import ActiveAlarm
+from tests.harness.apps import installed
 
 AT = datetime(2027, 1, 1, tzinfo=UTC)
 FIELDS_OF_0_7 = {
@@ -20,3 +30,43 @@ FIELDS_OF_0_7 = {
 def test_newer_fields_get_their_defaults(monkeypatch, cls, values):
     monkeypatch.setattr(cls, "__getstate__", lambda _: list(values.values()))
     assert pickle.loads(pickle.dumps(cls(**values))) == cls(**values)  # noqa: S301
+
+
+@pytest.fixture(autouse=True)
+def _forgetting_former_modules():
+    yield
+    for name, module in list(sys.modules.items()):
+        if name.startswith("outbox_core.") and not hasattr(module, "__file__"):
+            del sys.modules[name]
+
+
+@pytest.mark.parametrize("former", MOVED)
+def test_a_former_module_has_the_current_modules_names_and_only_a_decoder_imports_it(former):
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module(f"outbox_core.{former}")
+    with former_modules():
+        module = importlib.import_module(f"outbox_core.{former}")
+    for path in MOVED[former].split():
+        current = vars(importlib.import_module(f"outbox_core.{path}"))
+        own = [name for name, value in current.items() if getattr(value, "__module__", "").startswith("outbox_core")]
+        assert own
+        assert all(getattr(module, name) is current[name] for name in own if not name.startswith("_"))
+
+
+def pickled_by_0_6(value):
+    return pickle.dumps(value, protocol=0).replace(Limit.__module__.encode(), b"outbox_core.effects.quotas")
+
+
+def test_a_stored_argument_names_a_former_module():
+    app = Celery(set_as_current=False, changes={"accept_content": ["pickle"]})
+    body = base64.b64encode(pickled_by_0_6(([Limit], {}, {}))).decode()
+    message = json.dumps({ENCODED: ["application/x-python-serialize", "binary", body]})
+    assert decode_message(message, app, "pickle")["args"] == [Limit]
+
+
+@pytest.mark.parametrize("backend", ["outbox", "cache+memory://"])
+def test_a_stored_result_names_a_former_module(backend):
+    app = Celery(backend=backend, set_as_current=False)
+    app.conf.update(result_serializer="pickle", accept_content=["pickle"])
+    with installed(app, Settings()):
+        assert app.backend.decode_result(pickled_by_0_6({"status": "SUCCESS", "result": Limit}))["result"] is Limit

@@ -126,7 +126,7 @@ WITHOUT_FEATURES = """
 import importlib, pkgutil, runpy, sys
 
 FOREIGN = {"celery", "kombu", "billiard"}
-GROUND = {"engine", "errors", "common", "telemetry", "stores", "_compat"}
+GROUND = {"engine", "errors", "common", "telemetry", "stores"}
 
 
 class Refuser:

@@ -31,7 +31,7 @@ from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("O13")
-EVENT_PAGES = ["/events", "/effects", "/dead", "/subscriptions", "/consumers"]
+EVENT_PAGES = ["/events", "/dead", "/subscriptions", "/consumers"]
 LISTS = ["", "/tasks", "/errors", "/workflows", "/workers", "/schedules", "/limits", "/pauses", *EVENT_PAGES]
 PAGES = [*LISTS, "/progress", "/action?do=replay-all", "/action?do=retry-tasks"]
 ROUTES = [
@@ -194,7 +194,7 @@ def test_every_link_keeps_the_prefix_and_every_value_is_redacted_text(flower, ap
         by_shape = {shape(link): link for link in sorted(links)}
         waiting |= {by_shape[new] for new in by_shape.keys() - map(shape, [*seen, *waiting])}
     assert {url.split("?")[0] for url in seen} == {
-        f"/ops/flower/outbox{r.split('?')[0]}" for r in ROUTES if r not in {"/progress", "/effects", "/members?id=a"}
+        f"/ops/flower/outbox{r.split('?')[0]}" for r in ROUTES if r not in {"/progress", "/members?id=a"}
     }
     assert [url for url, text in seen.items() if MARKUP in text or "hunter2" in text] == []
     assert any(html.escape(MARKUP) in text and "in bot" in text for text in seen.values())
@@ -335,15 +335,11 @@ def test_a_declared_subscription_is_paused_and_resumed_from_the_list(app, flower
 def test_bad_input_gets_an_error_page(flower):
     client = flower()
     invalid = [
-        "effects?state=x",
-        "effects?after=x",
-        "effects?since=soon",
-        "effects?until=30",
-        "effects?id=a b",
+        "tasks?until=30",
         "dead?tenant=a|b",
         "effect",
     ]
-    invalid += ["dead?after=@", "action?do=drop", "action?do=pause&kind=bot", "effects?after=999999999999999|a||0"]
+    invalid += ["dead?after=@", "action?do=drop", "action?do=pause&kind=bot", "tasks?after=999999999999999|a||0"]
     assert {path: client.get(f"/outbox/{path}").status_code for path in invalid} == dict.fromkeys(invalid, 400)
     assert {client.get(f"/outbox/{page}?id=a|b|c").status_code for page in ("effect", "delivery")} == {404}
 
@@ -383,10 +379,10 @@ def test_counts_of_bots_agree_with_their_lists_and_an_empty_selection_changes_no
         counts = re.findall(r'aria-label="(\d+) \w+"\s+href="([^"]+)"', loaded(client, f"/outbox{page}"))
         listed = [loaded(client, html.unescape(url)).count('class="outbox-id"') for _, url in counts]
         assert [int(count) for count, _ in counts] == listed == expected
-    assert loaded(client, "/outbox/effects?state=failed&bot=mail&tenant=acme").count('class="outbox-id"') == 3
+    assert loaded(client, "/outbox/tasks?kind=all&state=failed&name=mail&tenant=acme").count('class="outbox-id"') == 3
     assert post(client, {"do": "retry-tasks", "row": "", "as_of": "2099-01-01", "why": "test"}).status_code == 400
     one = re.search(r'name="row" value="([^"]+)', loaded(client, "/outbox/tasks"))[1]
-    assert loaded(client, f"/outbox/effects?id={one}").count('class="outbox-id"') == 1
+    assert loaded(client, f"/outbox/tasks?row={one}").count('class="outbox-id"') == 1
     assert "0 cancelled." in submit(client, {"do": "cancel", "id": one, "why": "test"})
     form = form_of(client, f"/outbox/action?do=retry-tasks&row={one}&list=name%3Dmail")
     assert 'href="/outbox/tasks?name=mail" autofocus' in submit(client, form)

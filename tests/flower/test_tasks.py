@@ -115,7 +115,7 @@ def test_only_work_that_waits_for_its_key_is_listed_and_cancelled_as_blocked(cli
     post_entry.apply_async(task_id="second", ordering_key="account")
     unblock(outbox.tenant("default").effects, outbox.runtime.hints)
     send("free")
-    page = loaded(client, "/outbox/effects?state=blocked")
+    page = loaded(client, "/outbox/tasks?state=blocked")
     assert listed(page) == ["second"]
     assert [task.task_id for task in outbox.find_tasks("free", "second", state="blocked")] == ["second"]
     submit(client, form_of(client, *links(page, "Cancel")))

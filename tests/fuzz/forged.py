@@ -12,16 +12,7 @@ from hypothesis import strategies as st
 from beat_schedule import TICKS
 from tests.fuzz.hostile import as_json, damaged, garbled, json_values, texts
 
-TASKS = (
-    "outbox.run_turn",
-    "outbox.run_slice",
-    "outbox.run_tasks",
-    "outbox.prune_more",
-    "outbox.drain_tenant",
-    "outbox.poll_consumer",
-    "outbox.wake_consumers",
-    *(tick.task for tick in TICKS),
-)
+TASKS = tuple(tick.task for tick in TICKS)
 INNER = {"task": "outbox.sweep_tick", "args": [], "kwargs": {}, "options": {"queue": "maintenance"}}
 EMBED: dict[str, Any] = {
     "callbacks": [INNER],
@@ -31,7 +22,7 @@ EMBED: dict[str, Any] = {
 }
 HEADERS: dict[str, Any] = {
     "lang": "py",
-    "task": "outbox.run_slice",
+    "task": "outbox.sweep_tick",
     "id": "0f8fad5b-d9cb-469f-a165-70867728950e",
     "shadow": None,
     "eta": None,
@@ -62,7 +53,7 @@ _NONSENSE: dict[str, tuple[Any, ...]] = {
         "celery.backend_cleanup",
         "outbox.",
         "",
-        "outbox.run_slice\n",
+        "outbox.sweep_tick\n",
     ),
     "id": ("", "x" * 5_000, "a\nb", None, 7, {}, "\ud800", "../x"),
     "shadow": ("outbox.other\nfaked line", 7, ["x"], "x" * 9_000),

@@ -145,12 +145,12 @@ class World:
             with self.told(spare=tenant == ACME):
                 observe_lifecycle(self.harness.store.tenant(tenant), self.runtime, self.observer)
         prune_lifecycle(self.harness.store, self.runtime)
-        for kind, tenant, token in list(self.harness.hints.sent):
-            if kind not in {"drain", "turn", "slice"}:
-                continue
-            work = {"drain": self.outbox.drain_tenant, "turn": self.outbox.run_turn, "slice": self.outbox.run_slice}
+        for kind, tenant, _token in list(self.harness.hints.sent):
             with self.told(spare=tenant == ACME):
-                work[kind](tenant, token)
+                if kind in {"drain", "turn"} and self.outbox.drain_tenant(tenant) is None:
+                    continue
+                if kind in {"turn", "slice"}:
+                    self.outbox.run_slice(tenant)
 
     @contextmanager
     def told(self, *, spare: bool = True) -> Iterator[None]:

@@ -16,7 +16,6 @@ from celery import signals
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_core.common.ids import is_id
 from tasks.transport import Channel
 from tests.fuzz.door import Door
 from tests.fuzz.forged import TASKS, Forged, forgeries, honest
@@ -92,7 +91,6 @@ class InProcess:
         assert message.acknowledged, "it was neither accepted nor refused, so the next worker receives it again"
         assert self.requests == [], "a message reached the pool"
         assert not self.consumer.qos.increment_eventually.called, "a message waits for its eta"
-        assert all(is_id(call.args[0]) for call in service.wake.call_args_list)
         return bool(service.ticker.receive.called)
 
 
@@ -130,8 +128,6 @@ def test_no_message_runs_twice_what_was_settled_publishes_anything_or_reaches_an
         after = {tenant: here.door.harness.raw("trigger_effects", tenant_id=tenant) for tenant in (ACME, OTHER)}
         assert after == before, "a settled row was touched"
         assert here.deliver(honest("outbox.drain_tick"))
-        assert here.deliver(honest("outbox.wake_consumers", tenant=ACME))
-        here.consumer.outbox_service.wake.assert_called_once_with(ACME)
         assert [seen[1] for seen in here.door.seen if seen[0] == ACME] == ["before"]
 
 
@@ -147,7 +143,7 @@ def test_every_outbox_task_is_fuzzed_or_refuses_all_messages(caplog) -> None:
 @pytest.mark.parametrize("task", ["celery.map", "celery.starmap", "celery.group", "celery.chord", "celery.chain"])
 def test_celerys_own_tasks_run_nothing_that_a_message_names(task: str) -> None:
     with in_process() as here:
-        inner = {"task": "outbox.run_slice", "args": [], "kwargs": {}, "options": {}}
+        inner = {"task": "outbox.sweep_tick", "args": [], "kwargs": {}, "options": {}}
         before = len(here.door.seen)
         body = json.dumps([[inner, [{"tenant": ACME}]], {"task": inner, "it": [[]]}, {}]).encode()
         assert not here.deliver(honest(task)._replace(body=body))
@@ -160,7 +156,7 @@ def test_what_a_refused_message_held_is_reported_in_one_bounded_line(caplog: pyt
     signals.task_rejected.connect(lambda **given: told.append(given["exc"]), weak=False, dispatch_uid="test")
     try:
         with in_process() as here:
-            here.deliver(honest("outbox.run_slice")._replace(headers={"task": "x\n" * 10_000, "id": "1"}))
+            here.deliver(honest("outbox.sweep_tick")._replace(headers={"task": "x\n" * 10_000, "id": "1"}))
     finally:
         signals.task_rejected.disconnect(dispatch_uid="test")
     (line,) = [record.getMessage() for record in caplog.records if "a message was refused" in record.getMessage()]

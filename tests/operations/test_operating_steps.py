@@ -39,23 +39,23 @@ def shown(cli, flows, result, *words):
 def test_signal_resumes_a_task_and_a_repeated_id_adds_nothing(flows, cli):
     result = start(flows, lambda self: [self.step.wait_for("go") for _ in range(2)])
     for _ in range(2):
-        sent = cli("signal", result.id, "go", '{"by": "ann"}', "--id", "one", "--json")
+        sent = cli("tasks", "signal", result.id, "go", '{"by": "ann"}', "--id", "one", "--json")
     assert sent == {"task_id": result.id, "name": "go", "signal_id": "one"}
-    assert "is stored" in cli("signal", result.id, "go", "--tenant", "default")
+    assert "is stored" in cli("tasks", "signal", result.id, "go", "--tenant", "default")
     flows.work()
     assert flows.result(result) == [{"by": "ann"}, None]
-    assert "has finished" in cli("signal", result.id, "go", code=2)
+    assert "has finished" in cli("tasks", "signal", result.id, "go", code=2)
 
 
 def test_signal_refuses_bad_input_and_writes_nothing(flows, cli):
     result = start(flows, lambda self: self.step.wait_for("go"))
     for value in (HUSH, "", "[" * 100_000):
-        said = cli("signal", result.id, "go", value, code=2)
+        said = cli("tasks", "signal", result.id, "go", value, code=2)
         assert (said.count("\n"), "the value is not JSON" in said, HUSH in said) == (1, True, False)
-    assert "the signal's value" in cli("signal", result.id, "go", "NaN", code=2)
-    assert "a signal's name" in cli("signal", result.id, "", code=2)
-    assert "there is no task" in cli("signal", "absent", "go", code=1)
-    assert "tenant other has no task" in cli("signal", result.id, "go", "--tenant", "other", code=1)
+    assert "the signal's value" in cli("tasks", "signal", result.id, "go", "NaN", code=2)
+    assert "a signal's name" in cli("tasks", "signal", result.id, "", code=2)
+    assert "there is no task" in cli("tasks", "signal", "absent", "go", code=1)
+    assert "tenant other has no task" in cli("tasks", "signal", result.id, "go", "--tenant", "other", code=1)
     assert "signals" not in flows.row(result)
 
 

@@ -180,21 +180,13 @@ def test_a_forked_child_has_a_connection_and_a_worker_name_of_its_own_and_leaves
 @pytest.mark.quick
 @pytest.mark.promise("C02")
 @pytest.mark.parametrize("tenant", [None, 7, "", "a b", ["acme"], {"$gt": ""}, "x" * 65])
-def test_a_message_that_lies_about_its_tenant_is_one_logged_refusal(
+def test_an_invalid_tenant_is_one_logged_refusal(
     tenant: object, outbox: Outbox, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert outbox.drain_tenant(tenant) is None
-    assert outbox.run_slice(tenant, "token") is None
+    assert outbox.run_slice(tenant) is None
     assert [record.levelname for record in caplog.records] == ["WARNING", "WARNING"]
     assert all("was refused: tenant: " in record.getMessage() for record in caplog.records)
-
-
-@pytest.mark.promise("C02")
-@pytest.mark.parametrize("token", ["never-given", "x" * 64])
-def test_a_token_is_accepted_and_ignored(token: str, outbox: Outbox) -> None:
-    outbox.append("acme", type="order")
-    assert outbox.drain_tenant("acme", token).reached_seq == 1
-    assert outbox.run_slice("acme", token).claimed == 0
 
 
 @pytest.mark.promise("O07")

@@ -152,7 +152,6 @@ _PAGES = [
     Case("GET /events?type=order.placed", JOURNAL),
     Case("GET /events?search=default-1", EVENT_PAGE),
     Case("GET /event?id=default-1", JOURNAL),
-    Case("GET /effects", FIRST_READ, COUNTS),
     Case("GET /effect?id=default|default-1|own", JOURNAL),
     Case("GET /dead"),
     Case(f"GET /delivery?id={LETTER}"),

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def run_turn(store, runtime):
-    """Drain, and then run a slice, as `Outbox.run_turn` does. Returns None if the tenant is paused."""
+    """Drain, and then run a slice. Returns None if the tenant is paused."""
     drained = drain_tenant(store, runtime)
     return drained and (drained, run_slice(store, runtime))
 

@@ -9,8 +9,8 @@ import pytest
 from celery import Celery
 from kombu.entity import Queue
 
+from outbox_core.worker.celery.broker import waiting_in
 from tasks.beat import Scheduler
-from tasks.queues import waiting_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

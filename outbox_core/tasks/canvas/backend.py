@@ -17,6 +17,7 @@ from kombu.exceptions import EncodeError
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import as_id, is_built_in, require_event_id, require_id
+from outbox_core.common.pickles import former_modules
 from outbox_core.common.redaction import hidden_values, without_values
 from outbox_core.common.user_code import positional_parameters
 from outbox_core.engine.model.chunks import is_large
@@ -89,6 +90,11 @@ class DurableBackend(FailureHooks):
         function, arguments, *rest = super().__reduce__(*args, **options)
         original = type(self).__bases__[-1]
         return (function, tuple(original if one is type(self) else one for one in arguments), *rest)
+
+    def decode(self, payload: Any) -> Any:
+        """Decode a stored result or error, whose pickle may name a module of an earlier release."""
+        with former_modules():
+            return super().decode(payload)
 
     def store_result(self, task_id: str, *args: Any, **options: Any) -> Any:
         """Log a failure during a durable run. The tracer would fail the task, or skip its error links."""

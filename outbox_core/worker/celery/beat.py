@@ -1,4 +1,4 @@
-"""The beat schedule, and the Celery tasks that receive its ticks and the hints of earlier releases.
+"""The beat schedule, and the Celery tasks that receive its ticks.
 
 A worker acknowledges them on receipt and passes them to its dispatcher, so they never wait for a pool process.
 An invalid message changes nothing.
@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 from celery import Celery, Task
 from kombu.entity import Exchange, Queue
 
-from outbox_core.common.ids import is_id
 from outbox_core.engine.model.stored_queues import TICKS_SUFFIX
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.no_broker import has_no_broker
@@ -39,15 +38,6 @@ _beat_logger = logging.getLogger("tasks.beat")
 _logger = logging.getLogger("outbox.bootstrap")
 
 _TICK_TASKS = tuple(tick.task for tick in TICKS)
-_HINTS = {
-    "drain_tenant": ("tenant", "token"),
-    "run_turn": ("tenant", "token"),
-    "run_slice": ("tenant", "token"),
-    "run_tasks": ("tenant", "token", "queue"),
-    "poll_consumer": ("tenant", "consumer"),
-    "wake_consumers": ("tenant",),
-    "prune_more": ("what", "after", "queued"),
-}
 
 
 def ticks(limits: Limits) -> dict[str, dict[str, object]]:
@@ -134,7 +124,7 @@ class MessageTask(Task):
 
     def apply_async(self, *args: Any, producer: Any = None, **options: Any) -> Any:
         """Send a tick to its queue, unless one is still waiting there. Dedicated queues have routes instead."""
-        if self.name in _TICK_TASKS and self.app.outbox_installation.dedicated_queues is None:
+        if self.app.outbox_installation.dedicated_queues is None:
             if not has_tick_queue(self.app):  # The scheduler has stored the entry.
                 return self.AsyncResult("skipped")
             queue = tick_queue(self.app)
@@ -148,41 +138,23 @@ class MessageTask(Task):
         """Return the worker's handler of this task's messages."""
         name = self.name.removeprefix("outbox.")
 
-        def handle(message: Any, _body: Any, acknowledge: Callable[..., None], *_: Any) -> None:
-            # First, because Celery acknowledges a message that cannot be decoded.
-            tenant_id = _tenant(message) if name in {"poll_consumer", "wake_consumers"} else None
+        def handle(_message: Any, _body: Any, acknowledge: Callable[..., None], *_: Any) -> None:
             acknowledge(_logger, consumer.connection_errors)
-            service = getattr(consumer, "outbox_service", None)
-            if service is None:
-                return
-            service.ticker.receive(name)
-            if tenant_id:
-                service.wake(tenant_id)
+            if service := getattr(consumer, "outbox_service", None):
+                service.ticker.receive(name)
 
         return handle
-
-
-def _tenant(message: Any) -> str | None:
-    match message.payload:
-        case [_, {"tenant": str() as tenant_id}, _] if is_id(tenant_id):
-            return tenant_id
-        case _:
-            return None
 
 
 def register_tasks(app: Any, outbox: Outbox) -> None:
     """Register the tasks. Their functions run only if a program calls them directly."""
     base = own_class(app, MessageTask)
-    for tick in TICKS:
-        name = tick.task.removeprefix("outbox.")
-        app.task(name=tick.task, base=base, shared=False)(_function(outbox, name, ()))
-    for name, parameters in _HINTS.items():
-        app.task(name=f"outbox.{name}", base=base, shared=False)(_function(outbox, name, parameters))
+    for name in _TICK_TASKS:
+        app.task(name=name, base=base, shared=False)(_function(outbox, name))
 
 
-def _function(outbox: Outbox, name: str, parameters: tuple[str, ...]) -> Callable[..., None]:
-    def call(**arguments: object) -> None:
-        method = getattr(outbox, "run_slice" if name == "run_tasks" else name)
-        method(*(arguments.get(parameter, "" if parameter == "queue" else None) for parameter in parameters))
+def _function(outbox: Outbox, task_name: str) -> Callable[..., None]:
+    def call(**_arguments: object) -> None:
+        getattr(outbox, task_name.removeprefix("outbox."))()
 
     return call

@@ -47,7 +47,7 @@ class Site:
         return self.outbox.tenant("default").effects
 
     def work(self, tenant="default", queue=""):
-        while self.outbox.run_slice(tenant, None, queue).claimed:
+        while self.outbox.run_slice(tenant, queue=queue).claimed:
             pass
 
     def row(self, result):

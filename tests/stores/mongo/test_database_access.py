@@ -100,7 +100,7 @@ def test_denied_access_is_named_and_work_waits_for_it(admin, monkeypatch):
         admin.outbox.command("createRole", "noIndexes", privileges=privileges, roles=[])
         admin.outbox.command("updateUser", "app", roles=["noIndexes"])
         with pytest.raises(AccessDeniedError, match=r"did not authorize createIndexes on outbox\.event_sequences;"):
-            outbox.run_turn("acme")
+            outbox.drain_tenant("acme")
         assert admin.outbox.trigger_effects.count_documents({}) == 0
         admin.outbox.command("updateUser", "app", roles=["readWrite"])
         outbox.drain_tenant("acme")

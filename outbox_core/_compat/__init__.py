@@ -1,1 +1,0 @@
-"""Released import paths and methods that nothing else in the project uses."""
