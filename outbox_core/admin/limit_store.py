@@ -83,6 +83,3 @@ class LimitAdmin(Protocol):
 
     def marked_calls(self, is_marked: Callable[[str], bool]) -> Iterator[Mapping[str, Sequence[str]]]:
         """Yield pages of the ids of the unfinished and failed calls in the stored queues that have a mark, by queue."""
-
-    def unmark(self, queue: str, effect_ids: Collection[str]) -> int:
-        """Move those of the calls that are still in a stored queue to its `unkeyed_queue`. Return the count."""

@@ -202,7 +202,6 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     subscriptions    with on=: a subscription that is not stored or active
     alarms           active alarms
     storage          the size now, and at the last hour's rate
-    unsupported ...  only if found: live workers of 0.4.0 or earlier; an error
     clock            only if found: MongoDB's clock differs from this machine's
                      by 5 s; an error from a minute
     clock went back  only if found: work, holds and pauses that last longer

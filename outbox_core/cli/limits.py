@@ -11,7 +11,6 @@ import click
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, options_text, required_audit_options, stacked
 from outbox_core.cli.output import (
-    counted,
     echo,
     instant_text,
     print_fields,
@@ -21,7 +20,6 @@ from outbox_core.cli.output import (
 )
 from outbox_core.common.terminal import say
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
-from outbox_core.operations.limits import rollback
 from outbox_core.operations.limits.api import parse_values, release_and_describe
 from outbox_core.operations.limits.describing import describe_wait
 
@@ -59,8 +57,6 @@ def limits(ctx: click.Context, /, *, as_json: bool, **part: Unpack[_Part]) -> No
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_limits, as_json=as_json, **part)
-    elif ctx.invoked_subcommand == "unpark" and any(value is not None for value in part.values()):
-        raise InvalidInputError("`unpark` applies to all tenants and keys")
     else:
         ctx.default_map = {ctx.invoked_subcommand: {"as_json": as_json, **part}}
 
@@ -273,25 +269,6 @@ def reset(*, name: str, by: str, why: str, as_json: bool, **part: Unpack[_Part])
         is_whole = all(value is None for value in part.values())
         text = f"{name} has no limit" if is_whole else f"the unused override of {name} is removed"
         print_result({"changed": changed, "limit": None}, text, as_json=as_json)
-
-
-@limits.command()
-@required_audit_options
-@json_option
-def unpark(*, by: str, why: str, as_json: bool) -> None:
-    """Prepare a rollback, by moving calls to the queues that earlier releases claim.
-
-    Release 0.7.0 does not see the calls that wait for a limit with until="finished". Release 0.6.0 does not see parked
-    calls either, or calls with several limits, keys or costs. First stop all workers and senders that are newer than
-    the release that you return to. The command can be interrupted and repeated.
-
-    \b
-    JSON: {"moved": N}
-    """  # noqa: D301 - click's no-wrap marker
-    with opened() as outbox:
-        moved = rollback.unpark(outbox.store, outbox.runtime, by=by, why=why)
-    text = f"moved {counted(moved, 'call')}; repeat this if a process of a newer release sends or runs any more"
-    print_result({"moved": moved}, text, as_json=as_json)
 
 
 def _print_change(limit: LimitStatus, *, changed: bool, as_json: bool) -> None:

@@ -7,7 +7,6 @@ import json
 import sys
 from codecs import BOM_UTF8
 from collections import Counter
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,7 +23,7 @@ from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT
-from outbox_core.errors import AccessDeniedError, InvalidInputError, SubscriptionNotFoundError
+from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.declaring import remove_declared
 from outbox_core.events.subscribing import (
     check_handler,
@@ -36,7 +35,6 @@ from outbox_core.events.subscribing import (
 )
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
 from outbox_core.handlers import registry
-from outbox_core.operations.backfill.selecting import earlier_worker
 from outbox_core.operations.deliveries import endpoint_of
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
 
@@ -270,16 +268,6 @@ def _warn_of_drops(outbox: Outbox, ended: Iterable[Subscription]) -> None:
             say(
                 f"warning: its waiting calls ({waiting.text}) are dropped as they become due; once it is back, "
                 "`outbox subscriptions backfill` delivers them"
-            )
-            _warn_of_unrecorded_drops(outbox)
-
-
-def _warn_of_unrecorded_drops(outbox: Outbox) -> None:
-    with suppress(AccessDeniedError):
-        if worker := earlier_worker(outbox.store):
-            say(
-                f"warning: worker {worker} runs a release that does not record the tasks that it drops; "
-                "only a backfill with --again delivers those, and it also repeats the events that have succeeded"
             )
 
 

@@ -27,7 +27,6 @@ from outbox_core.cli.task_filter import (
 from outbox_core.cli.task_output import print_detail, print_errors, print_summary, print_tasks, print_workflow
 from outbox_core.cli.task_pauses import pause, pause_text, paused, resume, task_pauses
 from outbox_core.cli.task_stream import output
-from outbox_core.cli.task_unpage import unpage
 from outbox_core.common.terminal import Exit, say
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.relay import backlog_notice, unknown_task_hint
@@ -237,5 +236,5 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
         print_workflow(workflow, task_id, first=detail is None)
 
 
-for _command in (*change_commands(), check, output, signal, pause, resume, paused, unpage):
+for _command in (*change_commands(), check, output, signal, pause, resume, paused):
     tasks.add_command(_command)

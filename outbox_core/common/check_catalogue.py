@@ -57,12 +57,6 @@ class Check(Enum):
             "If only the latest call of each key matters, allow this check."
         ),
     )
-    UNSUPPORTED_WORKER = (
-        "unsupported-worker",
-        Response.NOT_LOADED,
-        "Beside this release, a worker of such an old release can skip events and repeat unique calls.",
-        "Stop those workers first. One that was killed counts as running until `outbox doctor` no longer names it.",
-    )
     OPTION_NEEDS_DURABLE = (
         "option-needs-durable",
         Response.RAISES_IF_STRICT,
@@ -131,12 +125,6 @@ class Check(Enum):
         Response.REPORTED,
         "A timeout ends only the wait for a thread. The thread can overlap a retry, and counts against no limit.",
         "Pass the timeout to the blocking function itself.",
-    )
-    WORKER_NEEDS_UPGRADE = (
-        "worker-needs-upgrade",
-        Response.REPORTED,
-        "Such a worker does not pass on tags, a stream or that an error is final. Calls can be missed or repeated.",
-        "Upgrade all workers before you use the feature that the message names.",
     )
     ORDINARY_CALL_IN_TRANSACTION = (
         "ordinary-call-in-transaction",

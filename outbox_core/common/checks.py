@@ -17,8 +17,16 @@ if TYPE_CHECKING:
 
 _LIBRARIES = frozenset({"outbox_core", "celery", "kombu", "pymongo", "vine", "contextlib", "functools", "asyncio"})
 _IDS = frozenset(check.id for check in Check)
-_DELETED_IDS = frozenset({"call-while-suspending", "missed-scheduled-event", "model-with-aliases"})
-"""The checks of code that now works. `allow` still accepts their ids."""
+_DELETED_IDS = frozenset(
+    {
+        "call-while-suspending",
+        "missed-scheduled-event",
+        "model-with-aliases",
+        "unsupported-worker",
+        "worker-needs-upgrade",
+    }
+)
+"""The checks that have been removed. `allow` still accepts their ids."""
 _WARNINGS = frozenset({Response.RAISES_IF_STRICT, Response.REPORTED})
 
 is_too_late: ContextVar[bool] = ContextVar("outbox_too_late", default=False)

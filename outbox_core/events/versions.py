@@ -34,7 +34,7 @@ def versions_of(stored: Subscription) -> dict[str, Match]:
 
 def reporting(workers: Iterable[Worker], token: str) -> list[Worker]:
     """Return the workers whose code has a version."""
-    return [worker for worker in workers if token in (worker.declared or ())]
+    return [worker for worker in workers if token in worker.declared]
 
 
 def declares(task: TaskHandler | None, attributes: Attributes) -> bool:

@@ -24,7 +24,6 @@ from outbox_core.operations.check_results import CheckResult, finding_of
 from outbox_core.operations.clock_checks import clock_difference, future_times
 from outbox_core.operations.events.unmatched import unmatched_types
 from outbox_core.operations.limits.reading import KnownLimits
-from outbox_core.operations.limits.rollback import refusal_by_0_7
 from outbox_core.operations.limits.stale import stale_overrides
 from outbox_core.operations.observer_checks import observers_without_consumers, unobserved_deletes
 from outbox_core.operations.overdue import (
@@ -188,7 +187,6 @@ class Doctor:
         else:
             named_queues = self._in_use.queues if mongo else ()
             default_queues = self._services.default_queues_in_use() if mongo else ()
-            yield from self._unsupported_workers()
             yield from self._times_and_waits()
             yield from self._changed_workflows()
             yield from self._event_types()
@@ -232,13 +230,6 @@ class Doctor:
     def _unless_refused(self, fix: str) -> str:
         """Return the fix for work that workers have not done, unless no worker could do it."""
         return _after_refusal(self._refusal) if self._refusal else fix
-
-    def _unsupported_workers(self) -> Iterator[tuple[str, CheckResult]]:
-        """Yield a result only if a worker is alive whose release is too old to run beside this one."""
-        names = [worker.name for worker in latest_workers(self._outbox) if worker.alive and not worker.relays_staged]
-        text = "these workers of 0.4.0 or earlier can skip events and repeat unique calls beside this release:"
-        if finding := finding_of(names, text, "stop them, or replace them with workers of this release"):
-            yield "unsupported workers", finding
 
     def _times_and_waits(self) -> Iterator[tuple[str, CheckResult]]:
         """Yield the results of the checks of clocks and of overdue work that have something to report."""
@@ -466,10 +457,7 @@ class Doctor:
         return CheckResult("ok", f"`install` is still needed for {listed}" if listed else "`install` can be removed")
 
     def _alarms(self) -> CheckResult:
-        active = [  # A worker of release 0.7.0 advises consuming the stored queue, which would fail those calls.
-            f"{one.alarm} ({one.subject}: {refusal_by_0_7(one.subject) or one.text})"
-            for one in self._overview.conditions
-        ]
+        active = [f"{one.alarm} ({one.subject}: {one.text})" for one in self._overview.conditions]
         fix = "see docs/runbook.md; an alarm ends 15 minutes after its cause"
         has_failed_check = any(one.alarm == Alarm.FAILED_CHECK for one in self._overview.conditions)
         is_error = has_failed_check and self._outbox.runtime.checks.is_strict

@@ -5,7 +5,7 @@ and is stored before the previous one expires:
 
 1. The launch, until the task's retention has passed.
 2. The run record, for a week and while its work is stored. It also leads from the event to the task.
-3. An entry in the event, which release 0.5.0 does not read. So nothing is reviewed while one of its workers is alive.
+3. An entry in the event.
 
 The record of any other bot holds that bot's result, and is kept for RUN_TTL.
 """
@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.operations.backfill.selecting import earlier_worker
 from outbox_core.tasks.registry import handlers_of
 
 if TYPE_CHECKING:
@@ -45,7 +44,7 @@ def review_runs(store: Store, runtime: Runtime) -> float:
     records = store.maintenance.retention.runs
     now = store.maintenance.estimated_now()
     runs = records.to_review(_retentions(runtime), now, _PAGE)
-    if not runs or earlier_worker(store):
+    if not runs:
         return math.inf
     changed = 0
     ends = {run: run.finished_at + DONE_TTL for run in runs}

@@ -49,8 +49,6 @@ class Services:
         self._store = store
         self._workers = workers
         self._live = [worker for worker in workers if worker.alive]
-        self._earlier = [worker for worker in self._live if worker.is_0_5_0_or_older]
-        """The live workers of release 0.5.0 or earlier, which store calls without their default queue's name."""
         self._own = own
         self.others = [worker for worker in workers if worker.service.differs_from(own)]
         """The workers of other services than `own`, including those that have stopped."""
@@ -74,7 +72,6 @@ class Services:
             yield _shared_queues(pairs)
             yield self._shared_names(pairs, entries)
             yield self._repeated_entries(entries)
-            yield self._earlier_workers()
             yield self._calls_without_queue(pairs)
         if self.others:
             yield self._unserved_subscriptions()
@@ -113,25 +110,15 @@ class Services:
             "give the task another name in one service",
         )
 
-    def _earlier_workers(self) -> Problem:
-        return Problem(
-            "earlier workers",
-            sorted({worker.name for worker in self._earlier}),
-            "these workers of 0.5.0 or earlier can lose the chord bodies and ordinary next tasks of another service:",
-            "upgrade them; until then, list the patterns of all services in each `durable=`, which keeps chord bodies",
-            "warning",
-        )
-
     def _calls_without_queue(self, pairs: Iterable[tuple[Worker, Worker]]) -> Problem:
         """`_shared_queues` reports the tasks of services that have one default queue."""
         separate = [(first, second) for first, second in pairs if first.default_queue != second.default_queue]
         common = sorted({name for pair in separate for name in _common_tasks(*pair)})
         return Problem(
             "calls without a queue",
-            [name for name in common if self._earlier or self._waits_for_any_service(name)],
+            [name for name in common if self._waits_for_any_service(name)],
             "several services have these tasks, and any of them can run a call that is stored without a queue's name:",
-            "upgrade the workers and senders of 0.5.0 or earlier, and give calls by name a queue; "
-            "move the waiting calls with `outbox tasks move`",
+            "give calls by name a queue, and move the waiting calls with `outbox tasks move`",
         )
 
     def _waits_for_any_service(self, name: str) -> bool:

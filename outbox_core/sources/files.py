@@ -167,14 +167,6 @@ class _Envelope(BaseModel):
     signature: str | None = None
 
 
-def check_lines(stream: BinaryIO, *, secret: str | None, max_bytes: int = MAX_BODY_BYTES) -> Checked:
-    """Validate a file without ingesting it. Return counts and the first errors.
-
-    To ingest it afterwards, rewind and call `read_lines`. Raises ConfigurationError for an empty secret.
-    """
-    return tally(read_lines(stream, secret=secret, max_bytes=max_bytes))
-
-
 def read_lines(stream: BinaryIO, *, secret: str | None, max_bytes: int = MAX_BODY_BYTES) -> Iterator[Line]:
     """Yield each delivery or its error, in order, from the stream's current position.
 

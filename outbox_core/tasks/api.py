@@ -28,7 +28,6 @@ from outbox_core.tasks import framework
 from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_for_caller, valid_task_ids
 from outbox_core.tasks.sending.block import TaskBlock, current_batch
 from outbox_core.tasks.sending.joining import check_outside_transactions, is_in_transaction, transaction_of
-from outbox_core.tasks.sending.older_workers import check_tagged_calls
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sending.uncommitted import MadeCall, note_uncommitted, recent_calls
@@ -153,10 +152,7 @@ class TaskMethods(OutboxBase):
             return None
         if within is not None and any(task.unique for task in tasks) and self._has_relay:
             tasks = list(map(_staged_if_unique, tasks))
-        store, runtime = self.store, self.runtime
-        duplicates = enqueue_tasks(store, runtime, tasks, within)
-        check_tagged_calls(store, runtime.checks, tasks)
-        return duplicates
+        return enqueue_tasks(self.store, self.runtime, tasks, within)
 
     def _texts_of_earlier_rows(self, tasks: Sequence[NewTask]) -> list[str]:
         """Return the texts of the SQL rows that these calls must follow. A call by name may get any key."""

@@ -13,7 +13,7 @@ from outbox_core.dev import Supervisor
 from tests.acceptance.stack import READY_WITHIN, ROOT, children
 from tests.waiting import wait_until
 
-RELEASE = "cca9474"
+RELEASE = "ba860fe"
 
 
 def extract_release(folder, release=RELEASE):
@@ -73,9 +73,8 @@ def test_a_program_that_drives_turns_itself_sends_nothing_to_the_broker(stack, m
 
 @pytest.mark.soak
 @pytest.mark.promise("O08", "E25")
-@pytest.mark.parametrize("commit", ["de950d6", "d658bd7"], ids=["0.6.0", "0.5.0"])
-def test_workers_of_this_version_and_the_release_share_the_work(stack, application, tmp_path, commit):
-    release, log = extract_release(tmp_path, commit), tmp_path / "release.log"
+def test_workers_of_this_version_and_the_release_share_the_work(stack, application, tmp_path):
+    release, log = extract_release(tmp_path), tmp_path / "release.log"
     tenants = [f"t{number}" for number in range(10)]
     for tenant in tenants:
         stack.subscribe(tenant, "note-it", seconds=0.02 if tenant == "t0" else 0)

@@ -76,7 +76,16 @@ def test_doctor_treats_the_warnings_of_checks_as_errors_with_strict(app_settings
         assert doctors_checks(app.outbox) is None
 
 
-@pytest.mark.parametrize("check_id", ["call-while-suspending", "missed-scheduled-event", "model-with-aliases"])
+@pytest.mark.parametrize(
+    "check_id",
+    [
+        "call-while-suspending",
+        "missed-scheduled-event",
+        "model-with-aliases",
+        "unsupported-worker",
+        "worker-needs-upgrade",
+    ],
+)
 def test_allow_accepts_the_id_of_a_deleted_check(make_shop, check_id):
     shop = make_shop(allow=[check_id, f"{check_id}:shop.work"])
     shop.task().delay(1)

@@ -1,7 +1,6 @@
 """Upgrades of the outbox and of MongoDB."""
 
 import os
-import shutil
 
 import psutil
 import pytest
@@ -9,20 +8,14 @@ from pymongo import MongoClient
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
-from tests.acceptance import writers
-from tests.acceptance.stack import ROOT
 from tests.deploy.site import HOSTED
-from tests.deploy.tagged_runs import WRITING
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 RELEASES = {
-    "0.1.0": "cca9474",
     "0.2.0.dev0": "ddef714",
     "0.4.0": "9405222",
-    "0.5.0": "d658bd7",
-    "0.6.0": "de950d6",
-    "0.7.0": "1bd8577",
+    "0.8.0": "ba860fe",
 }
 TENANTS = ("a", "b", "c")
 SENDER = """
@@ -100,23 +93,15 @@ class Upgrade:
         assert site.run("outbox", "audit", "--json")["proven"]
         assert site.run("outbox", "audit", "--json", **self.old)["proven"]
 
-    def unsupported_workers(self):
-        checks = self.site.run("outbox", "doctor", "--json", code=None)["checks"]
-        return [one["status"] for one in checks if one["check"] == "unsupported workers"]
-
 
 @pytest.mark.promise("O08")
-@pytest.mark.parametrize(
-    ("release", "app"),
-    [("0.7.0", HOSTED), ("0.6.0", HOSTED), ("0.5.0", HOSTED), pytest.param("0.7.0", "tasks", marks=pytest.mark.soak)],
-)
-def test_a_rolling_upgrade_under_load_commits_every_effect_once(site, release, app):
-    upgrade = Upgrade(site, release, app)
+@pytest.mark.parametrize("app", [HOSTED, pytest.param("tasks", marks=pytest.mark.soak)])
+def test_a_rolling_upgrade_under_load_commits_every_effect_once(site, app):
+    upgrade = Upgrade(site, "0.8.0", app)
     old_workers = upgrade.old_workers
     with site.load(upgrade.send, pause=0.4) as expected:
         upgrade.await_work_by(*old_workers)
         site.run("outbox", "schema")
-        assert upgrade.unsupported_workers() == []
         first = site.worker(app=app)
         upgrade.await_work_by(first, *old_workers)
         old_workers[0].kill()
@@ -130,41 +115,13 @@ def test_a_rolling_upgrade_under_load_commits_every_effect_once(site, release, a
     upgrade.assert_all_ran_once(expected, first, second)
 
 
-@pytest.mark.promise("O08")
-def test_a_worker_without_output_runs_tagged_calls_and_fails_those_that_write(site):
-    old = extract(site, RELEASES["0.6.0"])
-    for path in ("tests/acceptance/writers.py", "tests/deploy/writing_application.py"):
-        shutil.copy(ROOT / path, old["cwd"] / path)
-    site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
-    site.run("outbox", "schema")
-    writers.register(site.tally.app)
-    tasks, outbox = site.tally.app.tasks, site.outbox
-
-    def found(state):
-        return [task.name for task in outbox.find_tasks(tags={"user": 42}, state=state)]
-
-    old_worker = site.worker(app=WRITING, **old)
-    tasks["silent"].apply_async(tags={"user": 42})
-    report = tasks["report"].apply_async(tags={"user": 42})
-    wait_until(lambda: (found("succeeded"), found("failed")) == (["silent"], ["report"]), 90, "the old worker")
-    assert "'output'" in outbox.task(report.id).task.error
-    assert list(outbox.output(report.id)) == []
-    old_worker.stop()
-
-    site.worker(app=WRITING)
-    outbox.find_tasks(report.id).change("retry", by="me", why="test")
-    assert [item.value for item in outbox.output(report.id)] == writers.REPORT
-    assert found("succeeded").count("section") == 2
-
-
 @pytest.mark.soak_variants
 @pytest.mark.promise("O08")
-@pytest.mark.parametrize(("release", "findings"), [("0.4.0", ["error"]), ("0.2.0.dev0", [])])
-def test_new_workers_finish_the_work_of_a_release_whose_workers_have_stopped(site, release, findings):
+@pytest.mark.parametrize("release", ["0.4.0", "0.2.0.dev0"])
+def test_new_workers_finish_the_work_of_a_release_whose_workers_have_stopped(site, release):
     upgrade = Upgrade(site, release, HOSTED)
     site.progress(10)
     site.run("outbox", "schema")
-    assert upgrade.unsupported_workers() == findings
     upgrade.old_workers[0].kill()
     upgrade.old_workers[1].stop()
     upgrade.old_beat.stop()
@@ -174,59 +131,6 @@ def test_new_workers_finish_the_work_of_a_release_whose_workers_have_stopped(sit
         upgrade.await_work_by(worker)
         upgrade.stop_old_sender()
     upgrade.assert_all_ran_once(expected, worker)
-
-
-@pytest.mark.soak
-@pytest.mark.promise("O08")
-def test_the_first_release_is_upgraded_under_load_through_every_schema_step(site):
-    old = extract(site, RELEASES["0.1.0"])
-    site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
-    site.database.create_collection("counted")
-    old_workers, old_beat = [site.worker(**old), site.worker(**old)], site.beat(**old)
-    assert site.database.schema_versions.count_documents({}) == 8
-    for tenant in TENANTS:
-        site.run("outbox", "subscriptions", "add", f"--tenant={tenant}", "s", "--bot=count-it", **old)
-        site.outbox.subscribe(tenant, "plain", "note-it")
-
-    def send(number):
-        tenant = TENANTS[number % 3]
-        site.outbox.append(tenant, type="order", event_id=number)
-        return [f"{tenant}|{number}|s"]
-
-    with site.load(send) as expected:
-        site.progress()
-        assert site.run("outbox", "schema", "--json")["applied"] == [
-            "queues",
-            "activity",
-            "flow",
-            "chords",
-            "results",
-            "unique",
-            "operating",
-            "polling",
-            "chunks",
-            "causes",
-            "periodic",
-            "limits",
-            "retention",
-            "bots",
-            "following",
-            "deliveries",
-            "named",
-            "history",
-        ]
-        site.progress()
-        old_workers[0].kill()
-        old_workers[1].stop()
-        old_beat.stop()
-        site.worker()
-        site.beat()
-        site.progress(100)
-    site.assert_once(expected)
-    done = {"sub_id": "plain", "outcome": "delivered"}
-    wait_until(lambda: site.database.trigger_effects.count_documents(done) == len(expected), 90, "the plain bot")
-    assert site.run("outbox", "audit", "--json")["proven"]
-    assert site.run("outbox", "audit", "--json", **old)["proven"]
 
 
 @pytest.mark.soak

@@ -5,14 +5,13 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from outbox_core import InvalidInputError, Match, Outbox
+from outbox_core import Match, Outbox
 from outbox_core.admin.operator_request import operator_request
 from outbox_core.cli import outbox as commands
 from outbox_core.events.retiring import Handover
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.handover import Handovers
 from tests.events.test_task_backfill import add_task, by_subject, publish, seen  # noqa: F401 - fixtures
-from tests.harness.workers import report as worker_report
 
 # ruff: noqa: F811 - fixtures
 
@@ -203,20 +202,6 @@ def test_a_dropped_call_is_replaced_once_and_a_cancelled_one_is_not(kit, seen, d
     expire(kit)
     assert kit.backfill("s", why="another").given == 0
     assert seen == ["dropped"]
-
-
-def report_earlier_worker(kit):
-    kit.outbox.store.workers.record(worker_report("old", backends=None))
-
-
-def test_nothing_is_repeated_beside_a_worker_of_an_earlier_release(kit, drop):
-    publish(kit, 1)
-    drop()
-    report_earlier_worker(kit)
-    with pytest.raises(InvalidInputError, match="worker old runs a release"):
-        kit.backfill("s", again=True)
-    report = kit.backfill("s")
-    assert (report.given, report.awaiting_upgrade) == (0, 1)
 
 
 def test_the_confirmation_names_the_former_subscriber_and_the_order(app, kit, add_task, command):

@@ -11,7 +11,7 @@ from outbox_core.events.retiring import Handover
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.operations.handover import Handovers
 from outbox_core.testing import OutboxTest
-from tests.events.test_backfill_again import command, expire, report_earlier_worker  # noqa: F401 - a fixture
+from tests.events.test_backfill_again import command, expire  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.promise("E67"), pytest.mark.long]
 
@@ -108,13 +108,6 @@ def test_a_call_fails_if_the_role_cannot_record_its_drop(kit, subscriber, monkey
     failed = kit.outbox.store.database["trigger_effects"].find_one({"state": "failed"})
     assert "outbox schema --roles" in failed["last_error"]
     kit.assert_dead(subscriber)
-
-
-def test_disabling_warns_of_a_worker_that_does_not_record_drops(kit, command):  # noqa: F811 - a fixture
-    disable_with_waiting_call(kit, "plain")
-    assert "--again" not in command("subscriptions disable s --tenant test").stderr
-    report_earlier_worker(kit)
-    assert "--again" in command("subscriptions disable s --tenant test").stderr
 
 
 def test_removing_a_subscription_says_what_it_drops(kit, command):  # noqa: F811 - a fixture

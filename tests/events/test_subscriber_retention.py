@@ -16,7 +16,6 @@ from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.run_records import MongoRunRecords
 from outbox_core.stores.mongo.store import driver_database
 from outbox_core.testing import OutboxTest
-from tests.harness.workers import report as worker_report
 
 pytestmark = pytest.mark.promise("T25")
 
@@ -119,17 +118,6 @@ def test_a_review_can_be_interrupted_before_each_write(shop, monkeypatch, age, w
     shop.drain_again()
     shop.wait("8d")
     assert (len(shop.calls), shop.stored()) == (1, [])
-
-
-@pytest.mark.long
-def test_run_records_stay_while_a_worker_of_an_earlier_release_needs_them(shop):
-    shop.publish()
-    shop.kit.run_for("8d")
-    shop.outbox.store.workers.record(worker_report("old", backends=None))
-    shop.wait("1s")
-    assert shop.database["runs"].count_documents({}) == 1
-    shop.wait("1h")
-    assert shop.stored() == []
 
 
 @pytest.mark.parametrize("age", ["61m", "8d"])

@@ -66,10 +66,6 @@ EXAMPLES = {
         # A task has concurrency=1.
         OUTBOX_END_UNRENEWED_RUNS=on celery -A shop worker --pool threads
     """),
-    "unsupported-worker": commands("""
-        # A worker of a release that is too old still uses the same database.
-        celery -A shop worker
-    """),
     "call-deferred-to-commit": example(
         """
         class AfterCommit(Task):
@@ -242,13 +238,6 @@ EXAMPLES = {
             await asyncio.wait_for(asyncio.to_thread(download, url), timeout=5)
         """,
         needs="deployment",
-    ),
-    "worker-needs-upgrade": example(
-        """
-        # A worker of release 0.6.0 still uses the same database.
-        mail.apply_async([17], tags={"user": 42})
-        """,
-        "deployment",
     ),
     "unknown-call-option": example("mail.apply_async([17], coutdown=60)"),
     "unverified-session": example(

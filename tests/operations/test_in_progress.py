@@ -12,7 +12,6 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.operations import demand
 from outbox_core.operations.doctor import Doctor
 from outbox_core.operations.limits import describing
-from outbox_core.operations.limits.rollback import unpark
 from outbox_core.tasks.running.revoking import remaining_after_purge
 from tests.harness.workers import report
 from tests.operations.parking import WHO, crawler, mongo_crawler  # noqa: F401 - fixtures
@@ -229,13 +228,3 @@ def test_waiting_calls_are_listed_moved_paused_and_cancelled_by_their_queue(craw
 def test_a_purge_counts_the_waiting_calls(mongo_crawler, part):
     fill(mongo_crawler, part, queue="web")
     assert "remain: 5." in remaining_after_purge(mongo_crawler.app, ["web"])
-
-
-@whole_and_parked
-def test_beside_only_workers_of_0_7_the_advice_is_to_unpark(crawler, part):
-    _holders, waiting = fill(crawler, part)
-    outbox = crawler.outbox
-    outbox.store.workers.record(report(tags=None))
-    assert "`outbox limits unpark`" in outbox.task(waiting[0].id).reasons[-1]
-    unpark(outbox.store, outbox.runtime, **WHO)
-    assert {crawler.row(call)["queue"] for call in waiting} == {"celery#limit:job"}

@@ -248,7 +248,6 @@ def test_the_override_of_a_key_can_be_removed_after_the_code_has_changed(plans, 
         ("hold plan --key-digest gold --for 1h --why x", "must be 24 hexadecimal digits"),
         (f"reset plan --key a --key-digest {'0' * 24} --why x", "not both"),
         ("show plan --after 5", "after: '5' is not a value"),
-        ("--key a unpark --why x", "applies to all tenants and keys"),
     ],
 )
 def test_a_mistaken_command_changes_nothing(app, plans, cli, words, says):

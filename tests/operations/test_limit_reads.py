@@ -4,15 +4,13 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core import DefinitiveError, Limit, TransientError
+from outbox_core import Limit
 from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.limits.store.limiters_codec import OPERATED
-from outbox_core.engine.model.stored_queues import unkeyed_queue
 from outbox_core.engine.model.workers import WorkerReport, limit_fields
 from outbox_core.operations.limits import describing, stale
 from outbox_core.operations.limits.changing import LimitChanges
-from outbox_core.operations.limits.rollback import unpark
 from outbox_core.operations.limits.targets import Part
 from outbox_core.stores.mongo import limit_admin
 from tests.engine.limits.keyed import Keyed, by_key
@@ -136,38 +134,3 @@ def test_a_worker_checks_one_page_of_overrides_at_a_time_and_stays_at_a_stale_on
     plans.changes("e").reset("plan")
     assert not list(pages.check(plans.store.limit_admin, changed))
     assert not list(pages.check(None, changed))  # The pass is over, so nothing is read.
-
-
-def test_unpark_moves_calls_in_every_state_to_the_queue_that_release_0_6_0_claims(hosts, harness, monkeypatch):
-    monkeypatch.setattr(limit_admin, "_MOVED_PER_WRITE", 2)
-    hosts.put("crawl", 6, hosts="big")
-    hosts.claim("crawl")
-    hosts.claim("crawl")
-    for state in ("paused", "blocked", "failed"):
-        (task_id,) = hosts.put("crawl", hosts="other")
-        hosts.store.database["trigger_effects"].update_one({"event_id": task_id}, {"$set": {"state": state}})
-    assert len(hosts.parked()) == 5
-    unmark = hosts.store.limit_admin.unmark
-
-    def killed(queue, effect_ids):
-        unmark(queue, effect_ids)
-        raise TransientError("killed")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(hosts.store.limit_admin, "unmark", killed)
-        with pytest.raises(TransientError):
-            unpark(hosts.store, hosts.runtime, **WHO)
-    assert [unpark(hosts.store, hosts.runtime, **WHO) for _ in range(2)] == [7, 0]
-    assert hosts.queues() == [unkeyed_queue(hosts.queue("crawl"))] * 9
-    assert not any("line" in row for row in harness.raw("trigger_effects"))
-    assert [one.by for one in hosts.store.tenant("default").audit.rows(code="limit:unparked")] == ["ann"] * 2
-
-
-def test_unpark_is_refused_while_a_worker_would_park_again(hosts):
-    hosts.put("crawl", hosts="big")
-    hosts.report()
-    with pytest.raises(DefinitiveError, match=r"would park the calls again \(w1\)"):
-        unpark(hosts.store, hosts.runtime, **WHO)
-    assert hosts.queues() == [hosts.queue("crawl")]
-    hosts.report(other_limits=None, tags=None)
-    assert unpark(hosts.store, hosts.runtime, **WHO) == 1

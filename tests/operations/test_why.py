@@ -47,7 +47,7 @@ def fail(_self, *_args):
 def test_a_missing_worker_queue_or_name_is_the_reason(flows, outbox):
     result = define(flows, name="shop.send_mail").apply_async(queue="mail")
     record = outbox.store.workers.record
-    assert reason(outbox, result).startswith("no worker has reported (workers of an earlier release")
+    assert reason(outbox, result).startswith("no worker has reported (workers without the privilege")
     record(report(stopped=True))
     assert reason(outbox, result).startswith("no worker is running: celery@one stopped")
     record(report(queues=("celery", "reports")))

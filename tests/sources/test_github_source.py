@@ -18,7 +18,7 @@ from outbox_core.boards.model import Card, apply_change
 from outbox_core.engine.model.effect import BOARD, FORGE
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ITEM_KINDS, Delivery, Ignored
-from outbox_core.sources.files import MAX_ERRORS, check_lines, read_lines
+from outbox_core.sources.files import MAX_ERRORS, read_lines, tally
 from outbox_core.sources.github import read_delivery
 from outbox_core.sources.github_payloads import MAX_BODY_CHARS, MAX_DATA_BYTES, MAX_LABELS
 from tests.deliveries import deliveries_of, delivery_files, issue_payload, pull_payload
@@ -27,6 +27,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 SECRET = "it's a secret to everybody"  # noqa: S105 - of these tests
+
+
+def check_lines(stream, **options):
+    return tally(read_lines(stream, **options))
 
 
 def headers(kind: str = "issues", delivery: str = "d-1", **more: str) -> dict[str, str]:

@@ -130,39 +130,12 @@ def test_doctor_accepts_services_with_their_own_queues_and_a_common_plain_task(s
     assert services.findings(shop) == services.findings(billing) == {}
 
 
-@pytest.mark.parametrize("has_common_task", [False, True])
-@pytest.mark.parametrize("is_stopped", [False, True])
-def test_doctor_reports_what_a_worker_of_0_5_0_does_to_another_service(services, has_common_task, is_stopped):
-    shop = services.add("shop", "shop", {"common": {}})
-    tasks = {"common" if has_common_task else "invoice": {}}
-    services.add("billing", "billing", tasks)
-    services.add("billing", "billing", tasks, worker_id="earlier", broker="", backends=None, stopped=is_stopped)
-    expected = {"earlier workers": "warning", **({"calls without a queue": "error"} if has_common_task else {})}
-    assert {name: one.status for name, one in services.findings(shop).items()} == ({} if is_stopped else expected)
-
-
-def test_doctor_accepts_a_worker_of_0_5_0_in_the_only_service(services):
-    shop = services.add("shop", "shop", {"send": {}})
-    services.add("shop", "shop", {"send": {}}, worker_id="earlier", broker="", backends=None)
-    assert services.findings(shop) == {}
-
-
 @pytest.mark.promise("O08")
-def test_doctor_names_the_live_workers_of_0_4_0(services, mongo_harness):
-    shop = services.add("shop", "shop", {"send": {}})
-    workers = shop.outbox.store.workers
-    for name in ("first", "second", "stopped"):
-        workers.record(report(name, default_queue="shop", stopped=name == "stopped"))
-    # Senders of 0.5.0 and 0.6.0 read this field too.
-    assert mongo_harness.database["workers"].count_documents({"relays_staged": True}) == 4
-    assert services.findings(shop) == {}
-    mongo_harness.database["workers"].update_many({"name": {"$ne": "shop"}}, {"$unset": {"relays_staged": ""}})
-    finding = services.findings(shop)["unsupported workers"]
-    assert (finding.status, finding.text.rpartition(": ")[2]) == ("error", "first, second")
-    for name in ("first", "second"):
-        mongo_harness.change("workers", f"id of {name}", stopped=True)
-    mongo_harness.database["workers"].delete_one({"name": "shop"})
-    assert "unsupported workers" not in services.findings(shop)
+def test_a_report_has_the_fields_by_which_release_0_8_knows_a_current_worker(services, mongo_harness):
+    services.add("shop", "shop", {"send": {}})
+    stored = mongo_harness.database["workers"].find_one()
+    assert stored["relays_staged"] is True
+    assert None not in [stored[name] for name in ("backends", "other_limits", "tags", "postgres", "declared")]
 
 
 @pytest.mark.parametrize(("sender", "is_reported"), [(None, True), ("web", True), ("shop", False)])

@@ -5,7 +5,6 @@ from contextvars import copy_context
 from datetime import timedelta
 from enum import StrEnum
 from functools import partial
-from unittest.mock import patch
 from uuid import UUID
 
 import pytest
@@ -14,14 +13,12 @@ from celery import Task, chain, chord, group
 from outbox_core import Batch, InvalidInputError, Match, OutboxWarning, install
 from outbox_core.common.tags import TAGS, TRACED_TAGS
 from outbox_core.engine.model.effect import STORE_CALLS, NewTask
-from outbox_core.engine.store.workers import MongoWorkers
 from outbox_core.tasks.canvas import batches
 from outbox_core.tasks.sending.tags import received_tags, with_sent_tags
 from outbox_core.tasks.sql.relay import store_rows
 from outbox_core.tasks.sql.rows import SqlRow, encode_calls
 from tests.checks.named import services
 from tests.tasks.steps.releases import OPERATOR
-from tests.tasks.test_services import report
 
 pytestmark = pytest.mark.promise("T36")
 
@@ -377,41 +374,6 @@ def test_a_message_for_another_service_has_its_tags_in_a_header(app):
 def test_a_message_with_a_given_id_has_the_header(app):
     options = {"tags": USER, "task_id": "order-17"}
     assert with_sent_tags(app, "billing.export", options)["headers"] == {"outbox_tags": {"user": "42"}}
-
-
-def test_worker_needs_upgrade_fires_for_a_tagged_call_beside_a_worker_of_0_6(app, kit):
-    add_worker(app, "old@host", is_old=True)
-    with pytest.warns(OutboxWarning, match=r"0\.6\.0 or earlier are running: old@host.*worker-needs-upgrade:work"):
-        define(app, "work").apply_async(tags=USER)
-    assert len(kit.effects()) == 1
-
-
-def test_worker_needs_upgrade_fires_for_a_tagged_schedule(app, kit):
-    app.outbox.schedule_task("often", define(app, "work").s().set(tags=USER), every="10s")
-    add_worker(app, "old@host", is_old=True)
-    kit.advance(11)
-    with pytest.warns(OutboxWarning, match="is called with tags.*old@host"):
-        kit.drain_and_run_all()
-
-
-@pytest.mark.usefixtures("kit")
-def test_worker_needs_upgrade_passes_beside_new_or_stopped_workers_and_reads_nothing_without_tags(app, recwarn):
-    add_worker(app, "new@host", is_old=False)
-    add_worker(app, "old@host", is_old=True, stopped=True)
-    task = define(app, "work")
-    with patch.object(MongoWorkers, "all", autospec=True, side_effect=MongoWorkers.all) as read:
-        task.delay()
-        assert read.call_count == 0
-        for _ in range(3):
-            task.apply_async(tags=USER)
-    assert (read.call_count, recwarn.list) == (1, [])
-
-
-def add_worker(app, name, *, is_old, stopped=False):
-    store = app.outbox.store
-    store.workers.record(report(name, stopped=stopped))
-    if is_old:
-        store.database["workers"].update_one({"name": name}, {"$unset": {"other_limits": ""}})
 
 
 def test_tags_not_inherited_fires_for_a_durable_task_after_an_ordinary_one(app, kit, recwarn):

@@ -16,7 +16,6 @@ from celery import Celery, chord
 from celery.exceptions import TimeLimitExceeded
 
 from tests.acceptance.stack import ROOT
-from tests.acceptance.test_scaling import extract_release
 from tests.tasks.deployment import free_ports, pids
 from tests.waiting import wait_until
 
@@ -200,21 +199,6 @@ def test_a_lazily_configured_django_app_runs_shared_and_periodic_tasks_and_obser
     for name in ("committed", "periodic", "observed"):
         wait_until((shop.folder / name).exists)
         assert shop.database["trigger_effects"].find_one({"message": {"$regex": name}})
-
-
-@pytest.mark.long
-@pytest.mark.promise("O08")
-def test_a_worker_of_the_release_passes_over_a_task(deploy):
-    shop = deploy()
-    shop.app.outbox.ensure_schema()
-    result, release = shop.flaky.apply_async((9,), retries=7), extract_release(shop.folder)
-    program = (
-        "from outbox_core import Outbox; outbox = Outbox.from_settings()\n"
-        "assert any(outbox.run_slice('default').claimed for _ in range(5))"  # Connecting can use up the first slice.
-    )
-    subprocess.run([sys.executable, "-c", program], cwd=release, env=shop.environment, check=True)
-    row = shop.row(result)
-    assert (row["state"], row["attempts"], row["retries"], row["error_class"]) == ("pending", 0, 7, "Unknown")
 
 
 def run_dev(shop, app, cwd):

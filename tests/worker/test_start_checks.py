@@ -31,7 +31,7 @@ def test_only_a_live_worker_of_another_database_stops_the_start(monkeypatch, pat
     monkeypatch.delenv("OUTBOX_MONGO_DB", raising=False)
     app = Celery(set_as_current=False)
     settings = Settings(mongo_url=f"mongodb://127.0.0.1:1/{path}", **chosen)
-    with installed(app, settings, allow=["unsupported-worker"]), OutboxTest(app=app):
+    with installed(app, settings), OutboxTest(app=app):
         app.outbox.store.workers.record(report("other@host", **other))
         with nullcontext() if starts else pytest.raises(ConfigurationError, match=r"other@host.*OUTBOX_MONGO_DB"):
             check_other_workers(app.outbox_installation)

@@ -2,7 +2,7 @@
 
 Merging a call changes a stored task, and numbering an event delays the tenant's later events. So an application's
 transaction does neither, and only inserts a blocked effect. A unique call is stored as its own task, and an event as a
-call of `outbox.relay`. Both have an ordering key, so after a rollback to 0.4.0 they run in order as ordinary tasks.
+call of `outbox.relay`. Both have an ordering key, by which they keep their order.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ ANY_TENANT = "outbox.lines"
 """The tenant in a notice about due lines, which may have the calls of any tenant."""
 
 RECHECKED_AFTER = timedelta(seconds=20)
-"""From this age, sweeps wake the oldest lines. A change by release 0.6.0, or by a killed command, wakes none."""
+"""From this age, sweeps wake the oldest lines. A change by a killed command wakes none."""
 
 LONGEST_SLEEP = timedelta(hours=1)
 """The longest time for which a line is not read. It matters if there are more than the sweeps can wake."""

@@ -50,7 +50,7 @@ class Service(NamedTuple):
     app: str = ""
     """A digest of the name and `task_default_queue`."""
     broker: str = ""
-    """A digest of the broker's address and database. Workers of release 0.5.0 do not report it."""
+    """A digest of the broker's address and database."""
 
     def is_same_as(self, other: Service) -> bool:
         """Return whether both are known to be one service."""
@@ -91,12 +91,12 @@ class WorkerReport:
     """The versions of its app's schedule entries, if it is `periodic`."""
     limits: Mapping[str, Quota] = field(default_factory=dict)
     """The first limit that its code gives to each task and bot. `quotas` has all of them."""
-    other_limits: Mapping[str, Sequence[Quota]] | None = field(default_factory=dict)
-    """The remaining limits of those that have several, or None in release 0.6.0 and earlier."""
+    other_limits: Mapping[str, Sequence[Quota]] = field(default_factory=dict)
+    """The remaining limits of those that have several."""
     batches: Mapping[str, tuple[int, float]] = field(default_factory=dict)
     """The size of each task's or bot's batches, and the seconds for which one waits."""
-    declared: Sequence[str] | None = ()
-    """The versions of its tasks' subscriptions, or None in a release that has none."""
+    declared: Sequence[str] = ()
+    """The versions of its tasks' subscriptions."""
     app_name: str = ""
     """The name of its Celery app."""
     broker: str = ""
@@ -104,25 +104,23 @@ class WorkerReport:
     unique: Sequence[str] = ()
     """Its tasks that merge their calls."""
     keyed: Sequence[str] = ()
-    """Its tasks for which it computes keys that a sender could not. Release 0.5.0 reports none."""
+    """Its tasks for which it computes keys that a sender could not."""
     parameters: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """The names of its tasks' positional parameters."""
     retentions: Mapping[str, timedelta] = field(default_factory=dict)
-    """How long it keeps each task's finished calls. Release 0.5.0 reports none."""
+    """How long it keeps each task's finished calls."""
     bots: Sequence[str] = ()
     """The ids of its bots."""
     url_database: str = ""
     """The database in its MongoDB URL, or else the one in use. It is "" if OUTBOX_MONGO_DB is set."""
-    backends: Sequence[str] | None = ()
-    """The digests of its result backends other than "outbox", or None in release 0.5.0."""
+    backends: Sequence[str] = ()
+    """The digests of its result backends other than "outbox"."""
     with_lasting_results: Sequence[str] = ()
     """Some of its tasks whose results in `backends` expire later than their calls."""
-    postgres: str | None = ""
-    """Its `Settings.postgres_location`, or None in release 0.5.0."""
-    relays_staged: bool = True
-    """False in release 0.4.0 and earlier. Senders of 0.5.0 and 0.6.0 stage work only if all live workers report it."""
-    tags: Mapping[str, Sequence[str]] | None = field(default_factory=dict)
-    """The entries of the tags that its tasks declare, or None in release 0.7.0 and earlier."""
+    postgres: str = ""
+    """Its `Settings.postgres_location`."""
+    tags: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """The entries of the tags that its tasks declare."""
 
     @property
     def service(self) -> Service:
@@ -132,23 +130,7 @@ class WorkerReport:
     @property
     def quotas(self) -> dict[str, tuple[Quota, ...]]:
         """All the limits that its code gives to each task and bot."""
-        others = self.other_limits or {}
-        return {bot_id: (first, *others.get(bot_id, ())) for bot_id, first in self.limits.items()}
-
-    @property
-    def is_0_5_0_or_older(self) -> bool:
-        """Whether the worker runs release 0.5.0 or an earlier one."""
-        return self.backends is None
-
-    @property
-    def is_0_6_0_or_older(self) -> bool:
-        """Whether the worker runs release 0.6.0 or an earlier one."""
-        return self.other_limits is None
-
-    @property
-    def is_0_7_0_or_older(self) -> bool:
-        """Whether the worker runs release 0.7.0 or an earlier one."""
-        return self.tags is None
+        return {bot_id: (first, *self.other_limits.get(bot_id, ())) for bot_id, first in self.limits.items()}
 
     def consumes(self, queue: str) -> bool:
         """Return whether the worker consumes a queue. "" is the default queue."""
@@ -184,9 +166,8 @@ class WorkerStore(Protocol):
         """Return the readable reports, sorted by name and then oldest first. Fields in `without` are not read."""
 
     def recent(self) -> Sequence[Worker]:
-        """Return the reports as `all` does, but with only some of the CODE_FIELDS.
+        """Return the reports as `all` does, but of the CODE_FIELDS only `tasks` and `keyed`.
 
-        They are `tasks`, `keyed`, `other_limits` and `tags`.
         The result is cached briefly. It is empty if the process is not allowed to read the reports.
         """
 

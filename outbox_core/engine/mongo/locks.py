@@ -1,8 +1,7 @@
 """Finding the documents that open transactions have locked, so that no other work waits for them.
 
-A write to such a document would wait, for a minute if the transaction's process was killed. A sender of release 0.4.0
-locks the waiting task of a unique call, and the outbox's own transactions lock the effects that they settle.
-An `append` locks the sequence number of its event.
+A write to such a document would wait, for a minute if the transaction's process was killed. The outbox's own
+transactions lock the effects that they settle. An `append` locks the sequence number of its event.
 """
 
 from __future__ import annotations

@@ -257,7 +257,7 @@ def _task_attributes() -> dict[str, Any]:
 
 
 def _undo_fields(task: NewTask) -> dict[str, Any]:
-    """A call's own undo is stored like the inherited undo of a replacement, which release 0.7.0 knows."""
+    """A call's own undo is stored like the inherited undo of a replacement."""
     return {"undos": {"0": Undo(CALLERS_UNDO, signature=task.undo).document()}, "has_undo": True} if task.undo else {}
 
 

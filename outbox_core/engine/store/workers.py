@@ -60,7 +60,7 @@ class MongoWorkers:
     def recent(self) -> Sequence[Worker]:
         if self._clock.monotonic() - self._recent_at >= _ANSWER_KEPT_S:
             with suppress(AccessDeniedError):
-                self._recent = self.all(without={*CODE_FIELDS} - {"tasks", "keyed", "other_limits", "tags"})
+                self._recent = self.all(without={*CODE_FIELDS} - {"tasks", "keyed"})
             self._recent_at = self._clock.monotonic()
         return self._recent
 

@@ -25,14 +25,13 @@ def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list
     listed = ("queues", "tasks", "topics", "schedules", "unique", "keyed", "bots")
     lists = {name: list(getattr(report, name)) for name in listed}
     lists["parameters"] = [[bot_id, *names] for bot_id, names in report.parameters.items()]
-    if report.tags is not None:
-        lists["tags"] = [[bot_id, *entries] for bot_id, entries in report.tags.items()]
+    lists["tags"] = [[bot_id, *entries] for bot_id, entries in report.tags.items()]
     lists["limits"] = [_limit_entry(bot_id, quota) for bot_id, quota in report.limits.items()]
-    if (others := report.other_limits) is not None:
-        lists["other_limits"] = [_limit_entry(bot_id, one) for bot_id, quotas in others.items() for one in quotas]
+    lists["other_limits"] = [_limit_entry(name, one) for name, quotas in report.other_limits.items() for one in quotas]
     lists["batches"] = [[bot_id, *batch] for bot_id, batch in report.batches.items()]
     lists["retentions"] = [[bot_id, keep.total_seconds()] for bot_id, keep in report.retentions.items()]
-    values = asdict(report) | lists
+    # Release 0.8.0 takes a worker for an old one if its report lacks this, `backends`, `other_limits` or `tags`.
+    values = asdict(report) | lists | {"relays_staged": True}
     fields = {name: {"$literal": value} for name, value in values.items() if name not in {"worker_id", *unchanged}}
     return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
 
@@ -66,22 +65,21 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         periodic=document.get("periodic") is True,
         schedules=_names(document.get("schedules")),
         limits={bot_id: quotas[0] for bot_id, quotas in _limits(document.get("limits")).items()},
-        other_limits=None if document.get("other_limits") is None else _limits(document["other_limits"]),
+        other_limits=_limits(document.get("other_limits")),
         batches=_batches(document.get("batches")),
-        declared=None if document.get("declared") is None else _names(document["declared"]),
+        declared=_names(document.get("declared")),
         app_name=stored_text(document, "app_name"),
         broker=stored_text(document, "broker"),
         unique=_names(document.get("unique")),
         keyed=_names(document.get("keyed")),
         parameters=_by_task(document.get("parameters")),
-        tags=None if document.get("tags") is None else _by_task(document["tags"]),
+        tags=_by_task(document.get("tags")),
         retentions=_retentions(document.get("retentions")),
         bots=_names(document.get("bots")),
         url_database=stored_text(document, "url_database"),
-        backends=None if document.get("backends") is None else _names(document["backends"]),
+        backends=_names(document.get("backends")),
         with_lasting_results=_names(document.get("with_lasting_results")),
-        postgres=None if document.get("postgres") is None else stored_text(document, "postgres"),
-        relays_staged=document.get("relays_staged") is True,
+        postgres=stored_text(document, "postgres"),
         started_at=document["started_at"],
         seen_at=document["seen_at"],
         alive=not stopped and now - document["seen_at"] < SILENT_AFTER,

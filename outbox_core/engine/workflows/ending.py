@@ -38,7 +38,7 @@ WRITE_RESULT = "outbox.write_result"
 FORGET_RESULTS = "outbox.forget_results"
 
 STOPPED_TASK = "#"
-"""Precedes the id of the stopped task in the arguments of REVOKE_CHILDREN. Release 0.6.0 skips it as invalid."""
+"""Precedes the id of the stopped task in the arguments of REVOKE_CHILDREN."""
 
 REVOKED_TOO_LATE = "it has succeeded, but was revoked, so nothing follows it"
 """The reason for which such a member of a chord counts as failed."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 FINALITY = "outbox_finality"
-"""The attribute with the `Finality` of a called task's error. Release 0.7.0 passes it on like any other."""
+"""The attribute with the `Finality` of a called task's error."""
 
 
 class Finality(IntEnum):

@@ -4,8 +4,7 @@ Every step rewrites the task's document, and every wait reads it, so their cost 
 page is a chunk, which never changes, so a process reads it only once.
 
 The list of pages is not a field of the task. Each range of moved steps is listed in the nearest earlier step that stays
-in the document. Whatever removes that step therefore removes those after it, even a command of release 0.7.0, which
-knows nothing of pages.
+in the document. Whatever removes that step therefore removes those after it.
 """
 
 from __future__ import annotations

@@ -377,7 +377,7 @@ def require_room(step: StoredStep, used: int) -> None:
     if used + step.size > MAX_STEP_BYTES:
         raise InvalidInputError(
             f"step {step.label!r}: the results of a task's steps are limited to {MAX_STEP_BYTES} bytes for the steps "
-            "that have undos or are in `except` blocks, and for all steps beside a worker of release 0.7.0; return ids"
+            "that have undos or are in `except` blocks; return ids"
         )
 
 

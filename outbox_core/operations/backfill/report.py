@@ -45,7 +45,7 @@ class BackfillReport:
     with_failed_call: int = 0
     """How many of the repeated events have a failed call, which stays failed."""
     awaiting_upgrade: int = 0
-    """The number of events with a dropped call that were skipped, because a worker of an earlier release runs."""
+    """Always 0."""
     former_subscribers: Mapping[str, int] = field(default_factory=dict)
     """For each task that no longer subscribes to some of the new events, how many of those it has had."""
     ordered: bool = False
@@ -61,9 +61,6 @@ class BackfillReport:
         if self.unknown:
             events = _counted(self.unknown, "event")
             warnings.append(f"Skipped {events} that it may have had, because the record of their matches is missing.")
-        if self.awaiting_upgrade:
-            calls = _counted(self.awaiting_upgrade, "dropped call")
-            warnings.append(f"Skipped {calls}. Upgrade all workers, and then run the backfill again.")
         if self.with_failed_call:
             events = _counted(self.with_failed_call, "event")
             warnings.append(f"For {events}, an earlier call stays failed, and can block its ordering key. Cancel it.")

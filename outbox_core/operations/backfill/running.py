@@ -12,13 +12,13 @@ from outbox_core.admin.dead_letters import MAX_REPORTED_FAILURES
 from outbox_core.common.scanning import note_scanned
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
-from outbox_core.errors import AccessDeniedError, InvalidInputError, OutboxError, TransientError
+from outbox_core.errors import AccessDeniedError, OutboxError, TransientError
 from outbox_core.events.backfill import EventGiver
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.search import EventFilter
 from outbox_core.operations.backfill.former import count_by_former_subscriber
 from outbox_core.operations.backfill.report import BackfillReport
-from outbox_core.operations.backfill.selecting import earlier_worker, subscription_in
+from outbox_core.operations.backfill.selecting import subscription_in
 from outbox_core.operations.replay import with_retries
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ _SCANNED = 10_000
 class Backfill:
     """One run. Without a `request`, it is a dry run. `report` has the result so far.
 
-    `again_for` is the reason for which events are repeated. Raises InvalidInputError if a worker cannot run those.
+    `again_for` is the reason for which events are repeated.
     """
 
     def __init__(
@@ -62,14 +62,6 @@ class Backfill:
         self._audited_tenant = ""
         self._again = None if again_for is None else LaunchName(sub_id).for_reason(again_for)
         self.report = BackfillReport(since=wanted.since, until=wanted.until, again=self._again is not None)
-        if self._again and self._earlier_worker:
-            raise InvalidInputError(
-                f"again: worker {self._earlier_worker} runs a release that cannot repeat events; upgrade it first"
-            )
-
-    @cached_property
-    def _earlier_worker(self) -> str:
-        return self._retried(earlier_worker, self._store)
 
     @cached_property
     def _declarations(self) -> Mapping[str, Declaration]:
@@ -133,9 +125,6 @@ class Backfill:
         declarations: Mapping[str, Declaration],
     ) -> None:
         selection = self._retried(giver.select, [entry for entry in entries if isinstance(entry, Event)], self._again)
-        if selection.dropped and self._earlier_worker:
-            self.report = replace(self.report, awaiting_upgrade=self.report.awaiting_upgrade + len(selection.dropped))
-            selection.dropped = []
         launches = self._retried(giver.build_behind_live_work, selection)
         built = {launch.seq for launch in launches.effects}
         is_ordered = any(launch.placement and launch.placement.key for launch in launches.effects)

@@ -73,8 +73,3 @@ def require_subscription(store: Store, sub_id: str, tenant_ids: Iterable[str], p
         is_declared = sub_id in of_all and of_all[sub_id].declared
         advice = "start a worker that declares it" if is_declared else "enable it first"
         raise InvalidInputError(f"subscription {sub_id!r} is not enabled in {place}; {advice}")
-
-
-def earlier_worker(store: Store) -> str:
-    """Return the name of a live worker of release 0.5.0 or earlier, which would fail a repeated launch, or ""."""
-    return next((worker.name for worker in store.workers.all() if worker.alive and worker.is_0_5_0_or_older), "")

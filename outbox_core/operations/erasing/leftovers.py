@@ -55,7 +55,6 @@ class Leftovers:
         self.tasks: dict[str, str] = {}
         self.events: dict[str, str] = {}
         workers = store.workers.all()
-        self._older_workers = {worker.worker_id for worker in workers if worker.is_0_5_0_or_older}
         self._has_other_backend = any(worker.backends for worker in workers)
         self.notes = [*notes, *_notes_on_expired_calls(workers)]
         self._warnings: list[str] = []
@@ -82,18 +81,13 @@ class Leftovers:
 
     def add_ordinary_calls(self, work: Sequence[StoredEffect]) -> None:
         """Name the tasks and bots that may have sent calls to the broker. The ids of those calls are not stored."""
-        self.notes += sorted(set(filter(None, map(self._note_on_ordinary_calls, work))))
-
-    def _note_on_ordinary_calls(self, effect: StoredEffect) -> str:
-        if effect.calls_ordinary:
-            return f"{effect.name} has {_RESULTS_STAY}"
-        if not effect.name or is_built_in(effect.name) or effect.outcome == ENQUEUED:
-            return ""
-        if effect.was_interrupted:
-            return f"{effect.name} was interrupted, and may have {_RESULTS_STAY}"
-        if self._older_workers.intersection([effect.claimed_by, *(entry.claimed_by for entry in effect.history)]):
-            return f"{effect.name} ran on a worker of an earlier release, and may have {_RESULTS_STAY}"
-        return ""
+        notes = set()
+        for effect in work:
+            if effect.calls_ordinary:
+                notes.add(f"{effect.name} has {_RESULTS_STAY}")
+            elif effect.name and not is_built_in(effect.name) and effect.outcome != ENQUEUED and effect.was_interrupted:
+                notes.add(f"{effect.name} was interrupted, and may have {_RESULTS_STAY}")
+        self.notes += sorted(notes)
 
     def add_calls_for_others(self, tenant_id: str, tasks: Sequence[StoredEffect]) -> None:
         """List the tasks of other tenants that these tasks of a tenant have led to."""

@@ -73,8 +73,6 @@ def reach_postgres(outbox: OperatorMethods, *, optional: bool = False) -> Postgr
 
 def _difference(worker: Worker, own: str, *, optional: bool) -> str:
     """Return a note if a worker may use another PostgreSQL than this process. Raises if it does, unless `optional`."""
-    if worker.is_0_5_0_or_older and not own:
-        return f"worker {worker.name} is too old to say whether it uses PostgreSQL; if so, {_LEFT}"
     if not worker.postgres or worker.postgres == own:
         return ""
     schema = worker.postgres.rpartition("@")[0]

@@ -109,10 +109,7 @@ class ResultEraser:
             consumed = queue or worker.default_queue
             if worker.queues and consumed not in worker.queues:
                 consumed = worker.queues[0]
-            if worker.is_0_5_0_or_older:
-                is_same_app = bool(worker.app) and worker.app == self._runtime.service.app
-                targets[worker.app] = _Target("", consumed, is_local=is_same_app)
-            for backend in worker.backends or ():
+            for backend in worker.backends:
                 targets[backend] = _Target(backend, consumed, is_local=backend in self._own_backends)
         return set(targets.values())
 
@@ -180,12 +177,12 @@ class ResultEraser:
     def await_workers(self, tenant_id: str | None = None) -> None:
         """Wait for the calls that forget results, for as long as workers make progress with them."""
         clock = self._runtime.clock
-        able = [worker for worker in self._workers if worker.alive and not worker.is_0_5_0_or_older]
+        live = [worker for worker in self._workers if worker.alive]
         waiting: set[str] = set()
         deadline = 0.0
         while self.has_asked_workers and not self._runtime.stopping():
             calls = [call for call in self._open_calls(FORGET_RESULTS, tenant_id, _IDS_PER_CALL) if not call.retries]
-            ids = {call.effect_id for call in calls if any(one.consumes(broker_queue(call.queue)) for one in able)}
+            ids = {call.effect_id for call in calls if any(one.consumes(broker_queue(call.queue)) for one in live)}
             if ids != waiting:
                 waiting = ids
                 deadline = clock.monotonic() + _PATIENCE_S
@@ -197,9 +194,7 @@ class ResultEraser:
         """Return why results have not been forgotten, by task id. It includes those of earlier commands."""
         reasons = dict.fromkeys(sorted(self._shared_ids), _SHARED_ID)
         for call in self._open_calls(FORGET_RESULTS, tenant_id, MAX_LISTED):
-            reason = (
-                f"{FORGET_RESULTS} waits for an upgraded worker of the queue {broker_queue(call.queue) or '(default)'}"
-            )
+            reason = f"{FORGET_RESULTS} waits for a worker of the queue {broker_queue(call.queue) or '(default)'}"
             if call.last_error:
                 reason = f"{FORGET_RESULTS} has not succeeded yet: {one_line(call.last_error)}"
             reasons |= dict.fromkeys(read_message(call.message).get("args", ())[1:], reason)

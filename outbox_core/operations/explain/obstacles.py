@@ -14,7 +14,6 @@ from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.explain.ahead import MAX_AHEAD, ahead_text, key_turn
 from outbox_core.operations.explain.history import STAGED_WAIT, moment, span
 from outbox_core.operations.explain.limits import limit_waits, listed, waits_behind_others
-from outbox_core.operations.limits.rollback import refusal_by_0_7
 from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import task_state
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.workers import Worker
     from outbox_core.operations.explain.context import ExplainContext
 
-_UNLISTED = "workers of an earlier release, or without the privilege to report, are not listed"
+_UNLISTED = "workers without the privilege to report are not listed"
 
 
 class Fault(str):
@@ -109,8 +108,6 @@ def _missing_worker(context: ExplainContext, effect: StoredEffect) -> str:
         others = f"they consume {consumed}" if consumed else "each is shutting down or has no queue"
         which = f"its queue {queue}" if queue else f"the default queue, {live[0].default_queue}"
         return advice_on_workers(probe, start, problem=f"no live worker consumes {which}; {others}")
-    if (refusal := refusal_by_0_7(effect.queue)) and all(worker.is_0_7_0_or_older for worker in consumers):
-        return refusal
     return "" if effect.is_revoked or _able(consumers, effect) else _unknown_name(effect.name, live)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from outbox_core.admin.dead_letters import SettleReport
@@ -12,7 +11,6 @@ from outbox_core.engine.model.stored_queues import is_paged
 from outbox_core.engine.workflows.steps import MAX_STEP_BYTES
 from outbox_core.engine.workflows.store.pages import with_pages
 from outbox_core.errors import DefinitiveError, TransientError
-from outbox_core.operations.limits.rollback import require_no_worker_after
 from outbox_core.operations.replay import with_retries
 
 if TYPE_CHECKING:
@@ -23,10 +21,8 @@ if TYPE_CHECKING:
 def unpage(store: Store, runtime: Runtime) -> SettleReport:
     """Move the steps of unfinished and failed calls back to their documents. `failures` has those that do not fit.
 
-    Each call changes with one write, so this can be interrupted and repeated. Raises DefinitiveError while a worker of
-    a later release is alive.
+    Each call changes with one write, so this can be interrupted and repeated.
     """
-    require_no_worker_after(store, "0.7.0", attrgetter("is_0_7_0_or_older"), "move the steps")
     report = SettleReport()
     for page in store.limit_admin.marked_calls(is_paged):
         for effect_id in (one for effect_ids in page.values() for one in effect_ids):

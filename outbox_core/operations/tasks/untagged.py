@@ -44,7 +44,7 @@ def calls_by_name(reader: TaskReader, scan: TaskScan) -> SettleReport:
     if reader.ids or not scan.tags:
         return SettleReport()
     workers = current_workers(reader.store.workers.all())
-    declared = {name: entries for worker in workers for name, entries in (worker.tags or {}).items()}
+    declared = {name: entries for worker in workers for name, entries in worker.tags.items()}
     states = tuple(state for state in scan.states if state in UNFINISHED_STATES)
     report = SettleReport()
     for name, entries in declared.items():

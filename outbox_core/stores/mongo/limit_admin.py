@@ -10,17 +10,15 @@ from typing import TYPE_CHECKING, Any
 from pymongo import UpdateMany
 
 from outbox_core.admin.limit_store import CallSample, SampledCall
-from outbox_core.common.ids import join_key, split_key
+from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.common.scanning import note_scanned
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
 from outbox_core.engine.limits.limiters import MAX_COUNTED, Limiter, QueueUse
-from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.limits.quotas import SHARED, limit_of
 from outbox_core.engine.limits.store.limiters_codec import IDLE_AT, LIMITERS, OPERATED, decode_override, starts_since
 from outbox_core.engine.limits.store.lines_mongo import waking
 from outbox_core.engine.model.states import LIVE, UNFINISHED, State
-from outbox_core.engine.model.stored_queues import unkeyed_queue
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
@@ -205,13 +203,6 @@ class MongoLimitAdmin:
                     note_scanned(len(rows), "tasks")
                     if page := _marked_by_queue(rows, is_marked):
                         yield page
-
-    def unmark(self, queue: str, effect_ids: Collection[str]) -> int:
-        tenant_ids = list({split_key(effect_id)[0] for effect_id in effect_ids})
-        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": {"$in": tenant_ids}, "queue": queue}
-        update = {"$set": {"queue": unkeyed_queue(queue) or None}, "$unset": {LINE: ""}}
-        with translated():
-            return self._effects.update_many(query, update, hint=BY_ID).modified_count
 
 
 def _limiter_key(document: Mapping[str, Any]) -> str:

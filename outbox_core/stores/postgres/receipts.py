@@ -39,7 +39,7 @@ SELECT %s::text, %s::text, %s::text, %s::text::timestamptz, %s::text::interval W
 ON CONFLICT (mongo_db, effect_id, key) DO UPDATE SET result = %s RETURNING result IS NOT NULL"""
 
 _BLANKS = " \t"
-"""The digits of the hashes that follow a result. JSON ignores them, so release 0.5.0 can read the result."""
+"""The digits of the hashes that follow a result. A JSON parser ignores them."""
 
 _ERASE = """UPDATE OUTBOX.receipts SET result = NULL
 WHERE mongo_db = %(mongo_db)s AND effect_id = ANY(%(ids)s) AND result IS NOT NULL"""

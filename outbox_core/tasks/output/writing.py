@@ -25,7 +25,6 @@ from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.output.buffers import Buffer
 from outbox_core.tasks.output.model import EMPTY, MAX_VALUE_BYTES, Entry
 from outbox_core.tasks.output.streams import stream_of, writer_of
-from outbox_core.tasks.sending.older_workers import check_older_workers
 from outbox_core.tasks.threads import value_in_run
 from outbox_core.telemetry.meters import LASTING_FAILURE_S, Alarm
 
@@ -156,8 +155,6 @@ class RunOutput:
             store = self._task.app.outbox.store
             self._open = (store.output_flusher, Buffer(run.effect, run.claim_id, run.runtime.meters))
             run.job.result.has_output = True
-            check = partial(check_older_workers, store, run.runtime.checks, self._task.name, "writes output")
-            in_background("checking workers", check)  # A silent MongoDB must not take the run past its time limit.
         flusher, buffer = self._open
         step = place if isinstance(place, str) else ""
         flusher.add(buffer, Entry(data, step, self._part(place), is_first=place not in self._begun))

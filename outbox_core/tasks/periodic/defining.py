@@ -129,7 +129,7 @@ def scheduled_call(task: Any, key: str, name: str, tenant_id: str, call: Mapping
         raise InvalidInputError(f"task {task.name}: a schedule's call is above OUTBOX_MAX_EVENT_BYTES; pass an id")
     if isinstance(built.due, timedelta) and built.due:  # A countdown begins with each occurrence.
         built = replace(built, message=json.dumps({**json.loads(built.message), "eta": None}))
-    # The task's limits may change meanwhile, and release 0.6.0 must be able to claim the call after a rollback.
+    # The task's limits may change meanwhile, so the stored call has none of their keys or costs.
     return replace(
         built, task_id="occurrence", trace=only_tags(built.trace), charges=(), queue=unkeyed_queue(built.queue)
     )

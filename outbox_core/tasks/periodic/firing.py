@@ -22,7 +22,6 @@ from outbox_core.events.transaction import open_transaction
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.periodic.occurrences import call_for, due_records, recorded, routed_call
 from outbox_core.tasks.periodic.stored import Outcome, StoredSchedule
-from outbox_core.tasks.sending.older_workers import check_tagged_calls
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
@@ -222,7 +221,6 @@ class Firing:
                 effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
                 stored = effects.enqueue(calls, opened.transaction)
                 opened.on_commit(partial(hint_tasks, runtime.hints, calls, stored.at))
-                opened.on_commit(partial(check_tagged_calls, store, runtime.checks, calls))
                 merged = stored.merged
             revision = runtime.entropy.token()
             changes = []

@@ -38,7 +38,6 @@ from outbox_core.errors import (
 )
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
-from outbox_core.tasks.sending.older_workers import check_tagged_calls
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.same_arguments import has_other_arguments, has_other_schema
 from outbox_core.tasks.sending.storing import enqueue_tasks, is_current
@@ -368,7 +367,6 @@ def enqueue_relayed(store: Store, runtime: Runtime, calls: Sequence[NewTask], op
     is_open = partial(is_current, ref(opened))
     recent_calls().extend(call._replace(is_uncommitted=is_open) for call in canvases)  # A signal may follow them.
     opened.on_commit(partial(hint_tasks, runtime.hints, calls, stored.at))
-    opened.on_commit(partial(check_tagged_calls, store, runtime.checks, calls))
     if copying := copying_results(calls, stored.merged):
         enqueue_tasks(store, runtime, copying, opened)
     return stored

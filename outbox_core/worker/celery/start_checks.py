@@ -37,31 +37,22 @@ def check_worker(installation: Installation, worker: Any) -> None:
 
 
 def check_other_workers(installation: Installation) -> None:
-    """Check, in one read, that no live worker belongs to another environment, or is too old to run beside this one.
-
-    Raises ConfigurationError or StrictModeError.
-    """
-    checks = installation.tasks.checks
+    """Check, in one read, that no live worker belongs to another environment. Raises ConfigurationError."""
     settings = installation.settings
-    if not settings.uses_mongo:
+    if not (settings.uses_mongo and settings.url_database):
         return
     try:
         workers = [worker for worker in installation.outbox.store.workers.all(without=CODE_FIELDS) if worker.alive]
     except OutboxError:  # A worker also starts while MongoDB is down.
         return
     for other in workers:
-        if settings.url_database and other.url_database not in {"", settings.url_database}:
+        if other.url_database not in {"", settings.url_database}:
             raise ConfigurationError(
                 f"this worker's OUTBOX_MONGO_URL stands for the database {settings.url_database!r}, and that of "
                 f"{other.name} for {other.url_database!r}, but both would run the tasks in {settings.mongo_db!r}, "
                 f"because the URL does not choose the database; set OUTBOX_MONGO_DB to another name for this "
                 f"worker and its senders, or to {settings.mongo_db!r} to share the work"
             )
-    names = sorted(worker.name for worker in workers if not worker.relays_staged)
-    if names and not checks.allows(Check.UNSUPPORTED_WORKER):
-        detail = f"workers of 0.4.0 or earlier are running: {', '.join(names[:_MAX_NAMES])}"
-        checks.fail_definition(Check.UNSUPPORTED_WORKER, "", detail)
-        checks.forget(Check.UNSUPPORTED_WORKER, "")  # They may stop before this worker does.
 
 
 def warn_of_mistakes(installation: Installation) -> None:

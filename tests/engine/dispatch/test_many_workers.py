@@ -11,15 +11,13 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
-PREVIOUS = "de950d6"
-
 
 def start(shop, new, old=0, processes=1):
     """Start workers with default limits, and wait until each has run a task."""
     shop.use_default_limits()
     workers = [shop.worker(f"-nnew{number}", f"-c{processes}") for number in range(new)]
     if old:
-        path = f"{shop.folder}{os.pathsep}{extract_release(shop.folder, PREVIOUS)}"
+        path = f"{shop.folder}{os.pathsep}{extract_release(shop.folder)}"
         workers += [shop.worker(f"-nold{number}", f"-c{processes}", PYTHONPATH=path) for number in range(old)]
     wait_until(lambda: sum(bool(one.topics) for one in shop.app.outbox.workers()) == len(workers), 30)
     for result in occupy(shop, len(workers) * processes, 3):

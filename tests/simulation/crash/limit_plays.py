@@ -13,7 +13,7 @@ from outbox_core import DurableTask, Limit, Outbox
 from outbox_core.engine.limits.charges import Key
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.claiming.upkeep import sweep_limits
-from outbox_core.engine.model.stored_queues import is_keyed, parked_queue
+from outbox_core.engine.model.stored_queues import parked_queue
 from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.wiring import ProcessResources
@@ -173,13 +173,6 @@ def _operate(scene, actor):
     outbox.reset_limit(_USERS.name, key="a", **_OPERATOR)
 
 
-def _prepare_a_rollback(scene, actor):
-    _run(scene, actor)
-    for page in actor.faulty.limit_admin.marked_calls(is_keyed):
-        for queue, effect_ids in page.items():
-            actor.faulty.limit_admin.unmark(queue, effect_ids)
-
-
 def _delivered_and_swept(scene):
     if (outcomes := {row.get("outcome") for row in scene.raw("trigger_effects")}) != {"delivered"}:
         yield f"the calls ended as {outcomes}"
@@ -215,5 +208,4 @@ OF_LIMITS = (
     _play("a tenant's line", _calls(_export, "a" * _BACKLOG), _unpark_and_wake),
     _play("a permit that lasts until the end", _calls(_load, "aa"), _run, promises=("F08",)),
     _play("an override of a key", _calls(_ask, "aa"), _operate),
-    _play("calls that are prepared for a rollback", _calls(_visit, "aa"), _prepare_a_rollback),
 )

@@ -78,29 +78,6 @@ def test_an_alarm_has_the_target_that_it_was_last_raised_with_whatever_its_text(
         assert alarm_target(harness) == target
 
 
-@pytest.mark.parametrize(
-    ("text", "target"),
-    [
-        ("late (see `outbox tasks show a/1 --tenant acme`). Wait.", Target(TargetKind.TASK, "a/1", "acme")),
-        ("task docs.gone[a/1] waits for it", Target(TargetKind.TASK, "a/1")),
-        ("effect acme|1|mail waits for it", Target(TargetKind.EFFECT, "acme|1|mail")),
-        ("slow; `outbox tasks list --name outbox.send` shows why", Target(TargetKind.TASK_NAME, "outbox.send")),
-        ("a loop; see `outbox events show --tenant acme 7`", Target(TargetKind.EVENT, "7", "acme")),
-        ("late (for example in 7). Wait.", Target(TargetKind.EXAMPLE, "7")),
-        ("it broke", None),
-    ],
-)
-def test_an_alarm_that_0_7_0_has_stored_or_rewritten_has_the_target_in_its_text(
-    harness: Harness, text: str, target: Target | None
-) -> None:
-    times = {"first_at": harness.now(), "last_at": harness.now(), "times": 1}
-    harness.put_raw("alarms", {"_id": "x|a", "alarm": "x", "subject": "a", "text": text, **times})
-    assert alarm_target(harness) == target
-    harness.store.metrics.raised([Raised(alarm="x", subject="a", text="new", target=Target(TargetKind.TASK, "stale"))])
-    harness.change("alarms", "x|a", text=text)
-    assert alarm_target(harness) == target
-
-
 @pytest.mark.parametrize("stored", [5, {}, {"kind": "later", "id": "a", "tenant_id": ""}])
 def test_an_alarm_with_an_unreadable_target_is_still_reported(harness: Harness, stored: object) -> None:
     harness.store.metrics.raised([Raised(alarm="x", subject="a", text="")])

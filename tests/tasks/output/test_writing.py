@@ -1,8 +1,6 @@
 """What `self.output.write` stores, in `OutboxTest`."""
 
 import asyncio
-import re
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
@@ -12,12 +10,10 @@ from celery.exceptions import Ignore, SoftTimeLimitExceeded
 
 from outbox_core import Batch, ConfigurationError, DurableTask, EffectNotFoundError, InvalidInputError, OutputPage
 from outbox_core.engine.run.running import time_limits
-from outbox_core.errors import AccessDeniedError, OutboxWarning, RetryLater, WriteConflictError
+from outbox_core.errors import AccessDeniedError, RetryLater, WriteConflictError
 from outbox_core.testing import OutboxTest
 from tests.tasks.kit_apps import installed_app
 from tests.tasks.output.reading import OPERATOR, pages, shown, values
-from tests.tasks.test_tags import add_worker
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T35")
 
@@ -417,27 +413,6 @@ def test_a_failed_attempts_items_are_cleared_in_a_full_stream(app, kit, monkeypa
     result = flood.delay()
     kit.run_to_the_end()
     assert (result.state, shown(app, result)) == ("SUCCESS", [""])
-
-
-def test_worker_needs_upgrade_fires_only_for_a_task_that_writes(app, kit, say, recwarn):
-    add_worker(app, "old@host", is_old=True)
-    say.delay()
-    kit.drain_and_run_all()
-    assert not recwarn
-    result = say.delay("said")
-    kit.drain_and_run_all()
-    wait_until(lambda: recwarn.list)
-    assert re.search("writes output.*old@host", str(recwarn.pop(OutboxWarning).message))
-    assert result.successful()
-
-
-def test_a_run_does_not_wait_for_the_check_of_workers(kit, say, monkeypatch):
-    answers = threading.Event()
-    monkeypatch.setattr("outbox_core.tasks.output.writing.check_older_workers", lambda *_: answers.wait())
-    result = say.delay("said")
-    kit.drain_and_run_all()
-    answers.set()
-    assert result.successful()
 
 
 def test_a_batch_function_is_refused(app, kit):

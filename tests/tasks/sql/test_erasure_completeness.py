@@ -90,16 +90,6 @@ def test_a_crashed_run_may_have_called_ordinary_tasks(site, edge, error_class):
         assert note.startswith("echo was interrupted, and may have called ordinary tasks")
 
 
-def test_an_older_worker_may_have_called_ordinary_tasks(site):
-    site.echo.apply_async([ERASED], task_id="ada")
-    site.work()
-    site.outbox.store.workers.record(worker_report("old", backends=None))
-    assert erase(site, "ada", dry_run=True).remains.notes == ()
-    site.outbox.store.database["trigger_effects"].update_one({"event_id": "ada"}, {"$set": {"claimed_by": "id of old"}})
-    (note,) = erase(site, "ada").remains.notes
-    assert note.startswith("echo ran on a worker of an earlier release")
-
-
 def test_a_search_lists_results_errors_steps_and_signals(site):
     texts = [ERASED, KEPT]
     functions = {

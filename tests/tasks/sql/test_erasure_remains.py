@@ -193,14 +193,14 @@ def test_the_calls_and_events_of_batches_are_found_after_the_batches_have_expire
     assert site.holding(ERASED) == {}
 
 
-def test_results_wait_for_an_upgraded_worker_and_outlast_their_tenant(app):
+def test_results_wait_for_a_worker_and_outlast_their_tenant(app):
     result = app.task(name="echo", shared=False)(returns).delay(ERASED)
     app.outbox.run_slice("default")
-    app.outbox.store.workers.record(worker_report("old", tasks=["echo"], backends=None, postgres=None))
+    app.outbox.store.workers.record(worker_report("shop", tasks=["echo"], backends=app.outbox.tasks.backends))
     with closing(Outbox.from_settings(app.outbox.settings)) as without_app:
         erasure = TenantErasure(without_app, "default")
         list(erasure.erase(said()))
-        assert "waits for an upgraded worker" in erasure.remains().results[result.id]
+        assert "waits for a worker" in erasure.remains().results[result.id]
         assert app.AsyncResult(result.id).result == ERASED
         app.outbox.run_slice("default")
         assert (app.AsyncResult(result.id).state, bool(erasure.remains())) == ("PENDING", False)

@@ -1,4 +1,4 @@
-"""Generated programs keep the rules for workflows while this release replaces 0.7.0, and is then rolled back."""
+"""Generated programs keep the rules for workflows while this release replaces 0.8.0, and is then rolled back."""
 
 import os
 import shutil
@@ -9,7 +9,6 @@ from itertools import count, pairwise
 
 import pytest
 
-from outbox_core.engine.workflows.ending import END_CANVAS
 from tests.acceptance.stack import ROOT
 from tests.acceptance.test_scaling import extract_release
 from tests.tasks.sql.test_programs import WorkerDriver, Workers
@@ -21,14 +20,15 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O08", "T16", "T17")]
 
-RELEASE = "1bd8577"
 CONCURRENT_PROGRAMS = 6
 RUNS_PER_STAGE = 40
 MODULE = """
+from functools import partialmethod
 from celery import Celery
 from outbox_core import DurableTask, install
-from tests.tasks.steps.interpreter import register_with_files
+from tests.tasks.steps.interpreter import Run, register_with_files
 
+Run.note = partialmethod(Run.note, release={name!r})
 app = Celery("shop", broker={broker!r}, backend={broker!r}, task_cls=DurableTask)
 install(app, strict={strict!r}, allow=["handled-step-retried"])
 register_with_files(app, {folder!r})
@@ -43,7 +43,7 @@ class Fleet(Workers):
         self.shop = shop
         self.all = []
         self.ledgers = []
-        old_code = extract_release(shop.folder, RELEASE)
+        old_code = extract_release(shop.folder)
         shutil.rmtree(old_code / "tests")  # Both releases run today's interpreter.
         self.old = self.prepare("old", code=old_code, strict="0.7")
         self.new = self.prepare("new", code=ROOT)
@@ -52,7 +52,7 @@ class Fleet(Workers):
         """Return the arguments that make a command run a release of the application."""
         folder = self.shop.folder / name
         folder.mkdir()
-        module = MODULE.format(broker=self.shop.redis.url, folder=str(self.shop.folder), strict=strict)
+        module = MODULE.format(name=name, broker=self.shop.redis.url, folder=str(self.shop.folder), strict=strict)
         (folder / "tasks.py").write_text(module)
         return {"cwd": folder, "PYTHONPATH": f"{code}{os.pathsep}{ROOT}"}
 
@@ -69,7 +69,7 @@ class Fleet(Workers):
 
     def await_runs(self, release):
         def counted():
-            return sum(run["is_0_7"] == (release is self.old) for run in self.runs())
+            return sum(run["release"] == release["cwd"].name for run in self.runs())
 
         wanted = counted() + RUNS_PER_STAGE
         wait_until(lambda: counted() >= wanted, 120)
@@ -82,14 +82,10 @@ class Fleet(Workers):
         self.await_runs(release)
         return successor
 
-    def needs_new_worker(self):
-        """Return whether a built-in task waits that 0.7.0 lacks, for which a rollback must run a new worker."""
-        return bool(list(self.shop.app.outbox.find_tasks(name=END_CANVAS, state="waiting")))
-
     def moves(self):
         """Return the directions in which tasks have moved between the releases."""
         runs = sorted(self.runs(), key=lambda run: run["node"])
-        return {(one["is_0_7"], later["is_0_7"]) for one, later in pairwise(runs) if one["node"] == later["node"]}
+        return {(one["release"], later["release"]) for one, later in pairwise(runs) if one["node"] == later["node"]}
 
 
 @pytest.mark.parametrize("part", seeds(quick=0, long=1, soak=5))
@@ -115,10 +111,7 @@ def test_programs_keep_the_rules_in_a_rolling_deploy_and_its_rollback(deploy, se
             fleet.roll(worker, fleet.old)
         finally:
             is_over.set()
-        wait_until(lambda: all(sender.done() for sender in senders) or fleet.needs_new_worker(), 120)
-        if fleet.needs_new_worker():
-            fleet.start(fleet.new)
     for sender in senders:
         sender.result()
     assert {seed: broken for seed, broken in found.items() if broken} == {}
-    assert fleet.moves() >= {(True, False), (False, True)}
+    assert fleet.moves() >= {("old", "new"), ("new", "old")}

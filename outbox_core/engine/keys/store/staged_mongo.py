@@ -226,8 +226,7 @@ def _has_later_call(task: Document, unique: Unique, called_at: datetime) -> bool
     """Return whether a debounced task has the arguments of a call that was made after a staged one.
 
     Suppose that sender A stages a call, and sender B calls with the same key before A commits. B cannot see A's call,
-    so B's is merged first, and A's older arguments must not replace B's. A sender of release 0.4.0 does not see even
-    the staged calls that have committed.
+    so B's is merged first, and A's older arguments must not replace B's.
     """
     calls = task.get("merged_calls", 0)
     was_staged = "merge" in task or task.get("last_staged") == calls

@@ -34,7 +34,7 @@ CACHED_BYTES = 80 * 1024 * 1024
 """How much memory a process uses for decoded pages. It is more than the pages of the longest workflow."""
 
 _PREFIX = f"{LARGE}-page-"
-"""With this word in a step, an erasure by search knows that it cannot search the task, even in release 0.7.0."""
+"""With this word in a step, an erasure by search knows that it cannot search the task."""
 
 
 class _Cache:
