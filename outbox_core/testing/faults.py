@@ -6,7 +6,7 @@ import sys
 import threading
 import warnings
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
@@ -23,9 +23,8 @@ from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.errors import OutboxWarning, RetryLater
 from outbox_core.tasks.running.attempt import Attempt
-from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments
-from outbox_core.tasks.steps.log import WAITS
-from outbox_core.tasks.steps.passing import PassingStepLog
+from outbox_core.tasks.steps.gate import WAITS
+from outbox_core.tasks.steps.log import StepLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.worker_state import WorkerState
-    from outbox_core.tasks.steps.checked import CheckedStepLog
+    from outbox_core.tasks.steps.arguments import Arguments
     from outbox_core.tasks.steps.options import StepOptions
     from outbox_core.tasks.task import DurableTask
 
@@ -50,7 +49,7 @@ class _Moment(Enum):
     AFTER_STEP = auto()
 
 
-class _DisturbedSteps(PassingStepLog):
+class _DisturbedSteps(StepLog):
     """Offers each step to the round. A wait has no function and ends the run anyway, so it is only cancelled."""
 
     round: Round
@@ -67,11 +66,9 @@ class _DisturbedSteps(PassingStepLog):
             yield
 
     @contextmanager
-    def entered(
-        self, name: str, number: int, kind: StepKind, arguments: Arguments = NO_ARGUMENTS
-    ) -> Iterator[StoredStep]:
-        with super().entered(name, number, kind, arguments) as step:
-            if not self.is_stored(step):
+    def entered(self, key: StepKey, kind: StepKind, arguments: Arguments) -> Iterator[StoredStep]:
+        with super().entered(key, kind, arguments) as step:
+            if key not in self.table.steps:
                 self.round.reach(_Moment.BEFORE_STEP, self, step)
             yield step
             if kind not in WAITS and not step.has_result:
@@ -80,17 +77,17 @@ class _DisturbedSteps(PassingStepLog):
 
     def can_be_retried(self, step: StoredStep) -> bool:
         """Return whether the step would be retried after an error. Otherwise, even a correct task would fail."""
-        return self.has_retries_left(step) and _retried_error(self.options_of(step)) is not None
+        return self.retries.has_retries_left(step) and _retried_error(self.retries.options_of(step)) is not None
 
     def fail(self, step: StoredStep) -> NoReturn:
         """Raise an error that the step's `autoretry_for` covers, if there is one."""
         self.failed_step = step.label
-        error = _retried_error(self.options_of(step))
+        error = _retried_error(self.retries.options_of(step))
         raise ConnectionError(_MESSAGE) if error is None else error
 
     def can_be_exhausted(self, step: StoredStep) -> bool:
         """Return whether a step's retries have an end, and it is not part of an undo."""
-        options = self.options_of(step)
+        options = self.retries.options_of(step)
         return (options.max_retries is not None or not options.autoretry_for) and self.can_be_cancelled(step)
 
     def exhaust(self, step: StoredStep) -> NoReturn:
@@ -98,15 +95,16 @@ class _DisturbedSteps(PassingStepLog):
         self.round.exhausted = (self.identity, step.key)
         self.fail(step)
 
-    def _with_retries(self, change: PathChange, *, is_retry: bool) -> PathChange:
+    def _change_at_end(self, *, is_complete: bool, is_retry: bool) -> PathChange:
         """A single fault uses none of a step's own retries either."""
+        change = super()._change_at_end(is_complete=is_complete, is_retry=is_retry)
         is_counted = not self.failed_step or self.round.exhausted is not None
-        return super()._with_retries(change, is_retry=is_retry) if is_counted else change
+        return change if is_counted else replace(change, step_retries=None, retries_base=0)
 
     def lose_worker(self, _step: StoredStep) -> NoReturn:
         """End the run. The next one starts at once, with nothing but the stored steps."""
         _refund_start(self.task, self.run)
-        self._leave_worker()
+        self.gate.leave_worker()
 
     def can_be_cancelled(self, _step: StoredStep) -> bool:
         """Return whether the task works for a call that has not been stopped, and is not an undo."""
@@ -129,9 +127,9 @@ class _DisturbedSteps(PassingStepLog):
 
     def cancel_between_steps(self, step: StoredStep) -> NoReturn:
         """Also end the run, as if its last write had found the revocation."""
-        self.record_caught()
+        self.writer.flush()
         self.cancel(step)
-        self._leave_worker()
+        self.gate.leave_worker()
 
     def _outermost_call(self) -> StoredEffect:
         """Return the call that waits for this task, directly or through others, or else the task's own call."""
@@ -307,7 +305,7 @@ def rounds(*, cancel: bool, cancel_unstarted: bool, use_up_retries: bool) -> Ite
 
 
 class _DisturbedAttempt(Attempt):
-    _steps_class: ClassVar[type[CheckedStepLog]] = _DisturbedSteps
+    _steps_class: ClassVar[type[StepLog]] = _DisturbedSteps
 
     def __init__(self, current: Round, task: DurableTask, run: ClaimedTask, worker: WorkerState) -> None:
         super().__init__(task, run, worker)
@@ -319,7 +317,7 @@ class _DisturbedAttempt(Attempt):
             return Postponed(timedelta(0), "cancelled by with_faults")
         return super().held_without_steps()
 
-    def steps(self) -> CheckedStepLog:
+    def steps(self) -> StepLog:
         steps = cast("_DisturbedSteps", super().steps())
         steps.round = self._round
         return steps
@@ -340,7 +338,7 @@ class _DisturbedAttempt(Attempt):
         error = sys.exception()
         if steps is None or error is None or not steps.failed_step:
             return False
-        return steps.step_that_raised(error) == steps.failed_step
+        return steps.failures.step_that_raised(error) == steps.failed_step
 
 
 def _called_ids(caller: StoredEffect) -> list[str]:

@@ -63,8 +63,9 @@ from outbox_core.tasks.running.run_steps import RunSteps
 from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.uses import failing_if_refused, forget_uses, raise_refusal
-from outbox_core.tasks.steps.passing import PassingStepLog
-from outbox_core.tasks.steps.undoing import require_heir
+from outbox_core.tasks.steps.log import StepLog
+from outbox_core.tasks.steps.sending import is_pausing
+from outbox_core.tasks.steps.undos import require_heir
 from outbox_core.tasks.task import around_body, outbox_of
 
 if TYPE_CHECKING:
@@ -75,7 +76,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.worker_state import WorkerState
-    from outbox_core.tasks.steps.checked import CheckedStepLog
     from outbox_core.tasks.steps.outside import Outgoing
     from outbox_core.tasks.task import DurableTask
 
@@ -103,7 +103,7 @@ class Attempt:
     It passes the task's own requests to `RunSteps`, `RunRetry`, `FollowOns` and `Failures`, which share a `RunState`.
     """
 
-    _steps_class: ClassVar[type[CheckedStepLog]] = PassingStepLog
+    _steps_class: ClassVar[type[StepLog]] = StepLog
 
     def __init__(self, task: DurableTask, run: ClaimedTask, worker: WorkerState) -> None:
         self.task = task
@@ -273,7 +273,7 @@ class Attempt:
             raise
         finally:
             running_attempts.discard(self)
-            has_undo = self._steps.log is not None and self._steps.log.has_undo
+            has_undo = self._steps.log is not None and self._steps.log.undos.has_any
             await_left_threads(self.run.runtime, self.run.job, has_undo=has_undo)
             self._end_body()
         if isinstance(self._outcome, Suspended):
@@ -425,15 +425,15 @@ class Attempt:
             with failing_if_refused(self.run.effect):
                 self._result = self._check.call(partial(self._steps.call_retrying, body, is_inside_autoretry=False))
         except BaseException as error:  # The body may raise anything after a step has ended its run.
-            if isinstance(error, RunCancelledError) and self._steps.log is not None:
-                self._steps.log.await_undone_steps()
+            if isinstance(error, RunCancelledError) and self._steps.log is not None and self._steps.log.undos.has_any:
+                self._steps.log.gate.close()  # The undos must follow a step whose thread cannot be ended.
             reraise_shutdown(error)
             if self._steps.log is None:
                 raise
             is_revoked = isinstance(error, Ignore) and self._check.has_seen_revocation
-            self._steps.was_interrupted = self._steps.log.is_interrupted
+            self._steps.was_interrupted = self._steps.log.retries.is_interrupted
             self._steps.log.finish(error, is_retry=self._retry.call is not None or is_revoked)
-            if self._steps.log.stopped is None:
+            if self._steps.log.gate.stopped is None:
                 raise
             self.run.job.errors.append(error)
             if isinstance(error, Exception):
@@ -443,8 +443,8 @@ class Attempt:
                 return None
             is_unfinished = self._retry.call is not None or self._check.has_seen_revocation
             self._steps.log.finish(None, is_retry=is_unfinished)
-        self._lost = self._steps.log.lost
-        return self._steps.log.stopped
+        self._lost = self._steps.log.gate.lost
+        return self._steps.log.gate.stopped
 
     def stored_arguments(self) -> tuple[Any, Any] | None:
         """Return the call's arguments as they were before the body could change them. Large ones are not read again."""
@@ -479,7 +479,7 @@ class Attempt:
     @property
     def is_repeating(self) -> bool:
         """See `RunPath.is_repeating`."""
-        return self._steps.log is not None and self._steps.log.path.is_repeating
+        return self._steps.log is not None and self._steps.log.table.path.is_repeating
 
     @property
     def hidden(self) -> Sequence[str]:
@@ -494,7 +494,7 @@ class Attempt:
         """See `Failures.postponement`."""
         return self._failures.postponement(error)
 
-    def steps(self) -> CheckedStepLog:
+    def steps(self) -> StepLog:
         """See `RunSteps.open`."""
         return self._steps.open()
 
@@ -507,8 +507,8 @@ class Attempt:
         return self._steps.send_once(call)
 
     def is_pausing(self) -> bool:
-        """See `OutsideCalls.is_pausing`."""
-        return self._steps.log is not None and not self._state.body_ended and self._steps.log.outside.is_pausing()
+        """See `is_pausing` in `steps/sending.py`."""
+        return self._steps.log is not None and not self._state.body_ended and is_pausing(self._steps.log)
 
     def call_retrying(self, function: Callable[[], object]) -> object:
         """Call the task's function inside `autoretry_for`; see `RunSteps.call_retrying`."""
@@ -517,7 +517,7 @@ class Attempt:
     def finality(self, error: BaseException) -> Finality:
         """Return what the caller of a task must know about the error with which it fails."""
         log = self._steps.log
-        return finality_of(error) if log is None else log.finality(error)
+        return finality_of(error) if log is None else log.retries.finality(error)
 
     def check_write(self, what: str) -> None:
         """See `RunSteps.check_write`."""

@@ -113,8 +113,8 @@ class Failures:
         place = next(filter(None, places), "")
         step = ""
         if self._steps.log is not None:
-            self.hidden = [*self.hidden, *self._steps.log.hidden()]
-            step = self._steps.log.step_that_raised(error)
+            self.hidden = [*self.hidden, *self._steps.log.table.secrets()]
+            step = self._steps.log.failures.step_that_raised(error)
         failed = failure_from_exception(error, self.hidden)
         return replace(
             failed, error_at=place, error_step=step, done_after=self._done_after(error), log=self.log.text(self.hidden)
@@ -127,7 +127,7 @@ class Failures:
         """
         if self._steps.log is None:
             return None
-        steps = self._steps.log.done_after(error)
+        steps = self._steps.log.handled.done_after(error)
         if not steps and isinstance(error, _INTERRUPTIONS):
             return None
         return DoneAfter(steps, refuses_retry=True)
@@ -151,5 +151,5 @@ class Failures:
 
     def deadline(self) -> datetime:
         """Return until when the task may be postponed. A finished step renews that time."""
-        is_renewed = self._steps.log is not None and self._steps.log.has_progressed
+        is_renewed = self._steps.log is not None and self._steps.log.writer.has_progressed
         return self._run.postponable_until(is_renewed=is_renewed)

@@ -11,25 +11,25 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 from celery.app.task import Context
 
 from outbox_core.common.tracebacks import place_of
-from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.run.coroutines import current_body
 from outbox_core.engine.run.replaying import end_replay
 from outbox_core.engine.run.running import acting_for, assigned
 from outbox_core.engine.workflows.paths import WITHOUT_STEPS
-from outbox_core.engine.workflows.steps import Wait
 from outbox_core.errors import BotOverstayedError, StrictModeError
 from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.headers import RESULTS_OF
 from outbox_core.tasks.internals import as_current_task
 from outbox_core.tasks.running.attempt import Attempt
-from outbox_core.tasks.steps.checked import CheckedStepLog
-from outbox_core.tasks.steps.log import Suspension
+from outbox_core.tasks.steps.gate import Suspension
+from outbox_core.tasks.steps.log import StepLog
+from outbox_core.tasks.steps.path_checks import PathChecks
+from outbox_core.tasks.steps.writer import StepWriter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from outbox_core.common.check_catalogue import Check
-    from outbox_core.engine.workflows.steps import StepKind, StoredStep
+    from outbox_core.engine.workflows.steps import StepKey, StepKind
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.handler import Handler
     from outbox_core.tasks.running.worker_state import WorkerState
@@ -41,66 +41,59 @@ _BRANCH_WAIT_S = 2.0
 """How long a branch that has reached a new step waits for another one to reach the open wait."""
 
 
-class _ReplayedSteps(CheckedStepLog):
-    """Stops at the open wait, or at the first `departure` from the path to it. It calls and writes nothing."""
+class _SilentWriter(StepWriter):
+    def _skip(self, *_args: Any, **_options: Any) -> None:
+        """Write nothing."""
+
+    write = store_chunks = store_undos = store_sent = _move_steps = _skip
+
+
+class _ReplayChecks(PathChecks):
+    """Notes the first `departure` from the path to the open wait, even if the app allows it."""
 
     departure = ""
-    _only_sends = False
+    _holds_changes = True
+    _may_omit_wait = False
 
-    @property
-    def _holds_changes(self) -> bool:
-        return True
-
-    @property
-    def _may_omit_wait(self) -> bool:
-        return False
-
-    def _check_step(self, name: str, number: int, kind: StepKind, arguments: Arguments) -> None:
-        super()._check_step(name, number, kind, arguments)
-        self._only_sends = self.outside.only_sends((name, number))
-        if self.path.is_expected(name, number):
-            self._lock.notify_all()
-            self._stop(Suspended(Wait("", self.now(), 0)))
+    def check_write(self, what: str) -> None:
+        """End the replay, because the function must not run. Another branch may still reach the open wait."""
+        wait = self._path.expected
+        with self._gate.lock:
+            self._gate.lock.wait_for(lambda: self._gate.stopped, _BRANCH_WAIT_S if wait and wait.beside_branches else 0)
+        self.leave_path(what)
+        raise Suspension
 
     def _report_departure(self, _check: Check, place: str, _wait: str) -> None:
         self.departure = place
 
-    def before_work(self) -> None:
-        """End the replay at a step that may precede the wait, because its function must not run."""
-        if not self._only_sends:
-            self._end_branch("a step that is not stored, in a parallel branch")
-
     def _leave_to_patched_worker(self) -> None:
         """The code that is checked will replace that worker's."""
 
-    def check_write(self, what: str) -> None:
-        """End the replay, because the function must not run."""
-        self._end_branch(what)
 
-    def _end_branch(self, place: str) -> NoReturn:
-        wait = self.path.expected
-        with self._lock:
-            self._lock.wait_for(lambda: self.stopped, _BRANCH_WAIT_S if wait and wait.beside_branches else 0)
-        self.leave_path(place)
-        raise Suspension
+class _ReplayedSteps(StepLog):
+    """Stops at the open wait. It calls and writes nothing."""
 
-    def _write_undos(self, *_: Any, **_options: Any) -> None:
-        """A new undo would be stored here."""
+    _writer_class: ClassVar[type[StepWriter]] = _SilentWriter
+    _path_checks_class: ClassVar[type[PathChecks]] = _ReplayChecks
+    _only_sends = False
 
-    def _move_steps(self) -> None:
-        """A page would be stored here."""
+    def _check_step(self, key: StepKey, kind: StepKind, arguments: Arguments) -> None:
+        super()._check_step(key, kind, arguments)
+        self._only_sends = self.sent.only_sends(key)
+        if self.table.path.is_expected(*key):
+            self.gate.lock.notify_all()
+            self.gate.leave_worker()
 
-    def _store_chunks(self, *_: Any) -> None:
-        """A large result would be stored here."""
-
-    def _write(self, step: StoredStep, *_: Any) -> None:
-        """A caught failure would be stored here."""
+    def before_work(self) -> None:
+        """End the replay at a step that may precede the wait, because its function must not run."""
+        if not self._only_sends:
+            self.path_checks.check_write("a step that is not stored, in a parallel branch")
 
 
 class Replay(Attempt):
     """Calls the task's function directly, so no handler or signal runs."""
 
-    _steps_class: ClassVar[type[CheckedStepLog]] = _ReplayedSteps
+    _steps_class: ClassVar[type[StepLog]] = _ReplayedSteps
 
     def __init__(self, handler: Handler, run: ClaimedTask, worker: WorkerState) -> None:
         super().__init__(handler.task, run, worker)
@@ -112,7 +105,7 @@ class Replay(Attempt):
             return WITHOUT_STEPS
         self._state.body_started = True
         steps: Any = self.steps()
-        if steps.path.expected is None:
+        if steps.table.path.expected is None:
             return ""
         try:
             with self._as_run():
@@ -121,11 +114,11 @@ class Replay(Attempt):
             raise
         except BaseException as error:  # noqa: BLE001 - the task is user code
             return self._describe(error)
-        return str(steps.departure)
+        return str(steps.path_checks.departure)
 
     def end_at(self, place: str) -> NoReturn:
         """End the replay, because the task does something that a replay cannot."""
-        self.steps().leave_path(place)
+        self.steps().path_checks.leave_path(place)
         raise Suspension
 
     def retry(self, _request: Any, _call_retry: Callable[[], Any], _cause: BaseException | None) -> Any:

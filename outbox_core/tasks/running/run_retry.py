@@ -50,10 +50,10 @@ class RunRetry:
         raise_refusal(self._run.effect)
         if self._steps.final_error is not None and self._steps.final_error is cause:
             raise self._steps.final_error  # This call is from `autoretry_for`.
-        progress = self._steps.log or self._run.call.workflow
-        if self._steps.log is not None:
-            self._steps.log.refuse_retry()
-            self._steps.log.check_retry(cause)
+        log = self._steps.log
+        if log is not None:
+            log.before_retrying(cause)
+        progress = log.retries if log else self._run.call.workflow
         earlier = min(progress.retries_base, request.retries) if progress else 0
         if self._steps.is_sending_own_retry:  # Celery then counts no retry at all, which any `max_retries` allows.
             earlier = request.retries + 1
@@ -94,7 +94,7 @@ class RunRetry:
         if self._run.call.debounce_key:
             self._new_arguments = repr((list(args or ()), kwargs or {})) != self._arguments
         if self._steps.log is not None:
-            self._steps.log.note_retry(args or (), kwargs or {})
+            self._steps.log.argument_checks.misplaced.note_retry(args or (), kwargs or {})
         stored = read_message(self._run.call.message)
         for name in stored.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them, which would reveal what they hide.
             options.setdefault(name, stored[name])
@@ -107,7 +107,7 @@ class RunRetry:
     def keep(self, call: NewTask) -> None:
         """Keep the retry. The effect keeps its key and position."""
         log = self._steps.log
-        has_pages = is_paged(self._run.effect.queue) if log is None else log.has_pages
+        has_pages = is_paged(self._run.effect.queue) if log is None else log.writer.has_pages
         queue = paged_queue(call.queue) if has_pages else call.queue
         self.call = replace(call, queue=queue, key=None, new_arguments=self._new_arguments, chunks=())
 

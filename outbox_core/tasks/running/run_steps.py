@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from celery.exceptions import Retry
@@ -16,10 +17,12 @@ from outbox_core.errors import (
     ConfigurationError,
     InvalidInputError,
 )
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.internals import wrap_inside_autoretry
 from outbox_core.tasks.output.writing import RunOutput
 from outbox_core.tasks.sql.uses import refusal_of
-from outbox_core.tasks.steps.log import Suspension
-from outbox_core.tasks.steps.retrying import prepare_step_retries
+from outbox_core.tasks.steps.gate import Suspension
+from outbox_core.tasks.steps.sending import send_once
 from outbox_core.tasks.steps.sent import SentCalls, digest_of
 
 if TYPE_CHECKING:
@@ -29,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.run_state import RunState
     from outbox_core.tasks.running.worker_state import WorkerState
-    from outbox_core.tasks.steps.checked import CheckedStepLog
+    from outbox_core.tasks.steps.log import StepLog
     from outbox_core.tasks.steps.outside import Outgoing
     from outbox_core.tasks.task import DurableTask
 
@@ -38,7 +41,7 @@ class RunSteps:
     """Creates the run's step log when the body first needs it. Until then, `log` is None."""
 
     def __init__(
-        self, task: DurableTask, run: ClaimedTask, state: RunState, worker: WorkerState, log_class: type[CheckedStepLog]
+        self, task: DurableTask, run: ClaimedTask, state: RunState, worker: WorkerState, log_class: type[StepLog]
     ) -> None:
         self._task = task
         self._run = run
@@ -50,7 +53,7 @@ class RunSteps:
         self._started_at = run.now()
         self._is_inside_autoretry = False
         self.output = RunOutput(task, run, state, self._section)
-        self.log: CheckedStepLog | None = None
+        self.log: StepLog | None = None
         self.sent: SentCalls | None = None
         """The calls that the body has made, which the log takes over if a step follows them."""
         self.was_interrupted = False
@@ -59,24 +62,26 @@ class RunSteps:
         """The error with which the function has ended, if `autoretry_for` must not retry it."""
         self.is_sending_own_retry = False
         """Whether `retry` is being called for steps with their own options, so that the task's limit does not apply."""
-        prepare_step_retries(task)
+        wrap_inside_autoretry(task, partial(_surrounded, task))
 
-    def open(self) -> CheckedStepLog:
+    def open(self) -> StepLog:
         """Return the run's steps. Raises ConfigurationError outside the task's body."""
         if not self._state.body_started or self._state.body_ended:
             raise ConfigurationError(f"task {self._task.name}: only its body can have steps, not its handlers")
         with self._lock:
             if self.log is None:
-                self.log = self._log_class(self._task, self._run, self._worker.is_leaving, self._state.transaction)
+                self.log = log = self._new_log(self._state.transaction)
                 self._run.note_steps()
-                self.log.refusal = refusal_of(self._run.effect)
-                self.log.output = self.output
-                self.log.started_at = self._started_at
-                self.log.is_inside_autoretry = self._is_inside_autoretry
+                log.gate.refusal = refusal_of(self._run.effect)
+                log.retries.is_inside_autoretry = self._is_inside_autoretry
                 for what in self._early_writes:
-                    self.log.path.note_unrecorded(what)
-                self.log.outside.sent = self.sent or self.log.outside.sent
+                    log.table.path.note_unrecorded(what)
         return self.log
+
+    def _new_log(self, transaction: object) -> StepLog:
+        sent = self.sent or SentCalls()
+        is_leaving = self._worker.is_leaving
+        return self._log_class(self._task, self._run, self.output, sent, self._started_at, is_leaving, transaction)
 
     def _section(self) -> int | None:
         """Return how many steps the run has passed, or None while it runs code that another run executes too.
@@ -87,8 +92,9 @@ class RunSteps:
         if log is None:
             workflow = self._run.call.workflow
             return None if workflow and any(step.has_result for step in workflow.steps.values()) else 0
-        has_caught_up = log.has_progressed or (log.path.expected is None and log.path.has_passed_finished_steps())
-        return log.passed if has_caught_up and log.stopped is None else None
+        path = log.table.path
+        has_caught_up = log.writer.has_progressed or (path.expected is None and path.has_passed_finished_steps())
+        return log.table.passed if has_caught_up and log.gate.stopped is None else None
 
     def call_retrying(self, function: Callable[[], object], *, is_inside_autoretry: bool) -> object:
         """Call the task's function, and send the retry for the error of a step that the function was not shown.
@@ -98,7 +104,7 @@ class RunSteps:
         if is_inside_autoretry:
             self._is_inside_autoretry = True
             if self.log is not None:
-                self.log.is_inside_autoretry = True
+                self.log.retries.is_inside_autoretry = True
         try:
             result = function()
         except BaseException as ending:  # The function may raise anything after a step has ended its run.
@@ -119,24 +125,24 @@ class RunSteps:
 
     def _take_hidden_error(self) -> BaseException | None:
         self._is_inside_autoretry = False
-        return None if self.log is None else self.log.take_hidden_error()
+        return None if self.log is None else self.log.retries.take_hidden_error()
 
     def _is_retried(self, error: BaseException) -> bool:
         if self.log is None:
             return False
-        if self.log.is_final(error):
+        if self.log.retries.is_final(error):
             self.final_error = error
             return False
-        return self.log.prepare_retry_for(error)
+        return self.log.retries.prepare_retry_for(error)
 
     def _retry(self, error: BaseException) -> NoReturn:
-        log = cast("CheckedStepLog", self.log)
-        self.is_sending_own_retry = log.is_own_retry
+        log = cast("StepLog", self.log)
+        self.is_sending_own_retry = log.retries.is_own_retry
         try:
             try:
                 raise error  # noqa: TRY301 - as in Celery, `retry` is called in the handler of its cause
             except Exception:  # noqa: BLE001 - as above
-                raise self._task.retry(exc=error, **log.retry_options())  # noqa: B904 - as above
+                raise self._task.retry(exc=error, **log.retries.retry_options())  # noqa: B904 - as above
         except Exception as ending:
             self.final_error = None if isinstance(ending, Retry) else ending
             raise
@@ -155,8 +161,8 @@ class RunSteps:
             return call.send()
         with self._lock:
             log = self.log
-            sent = self.sent = log.outside.sent if log else self.sent or SentCalls()
-        return log.outside.send_once(call) if log else sent.make(call, digest_of(call))
+            sent = self.sent = log.sent if log else self.sent or SentCalls()
+        return send_once(log, call) if log else sent.make(call, digest_of(call))
 
     @property
     def _may_have_steps(self) -> bool:
@@ -167,22 +173,22 @@ class RunSteps:
         if self.log is None:
             self._early_writes.append(what)
         elif not self._state.body_ended:
-            self.log.check_write(what)
+            self.log.path_checks.check_write(what)
 
     def refuse(self, refusal: InvalidInputError) -> None:
         """Note that a `run_once` of this run was refused."""
         if self.log is not None:
-            self.log.refuse(refusal)
+            self.log.gate.refuse(refusal)
 
     def held_without_steps(self) -> Outcome | None:
         """Return the outcome of a call that is held, because it has an open wait and its task can have no steps."""
         if not self.has_open_wait or self._may_have_steps:
             return None
-        steps = self._log_class(self._task, self._run, self._worker.is_leaving, None)
+        steps = self._new_log(None)
         with suppress(Suspension):
-            steps.leave_path(WITHOUT_STEPS)
+            steps.path_checks.leave_path(WITHOUT_STEPS)
         steps.finish(None, is_retry=True)
-        return steps.stopped
+        return steps.gate.stopped
 
     @property
     def has_open_wait(self) -> bool:
@@ -195,3 +201,16 @@ class RunSteps:
         """Whether the run must return to what earlier runs have stored, even if the body uses no step."""
         workflow = self._run.call.workflow
         return workflow is not None and (self.has_open_wait or bool(workflow.steps or workflow.sent))
+
+
+def _surrounded(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Let the running attempt surround the function of a task that has `autoretry_for`."""
+
+    @wraps(function)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        attempt = current_attempt.get()
+        if attempt is None or attempt.task is not task or task.request.called_directly:
+            return function(*args, **kwargs)
+        return attempt.call_retrying(partial(function, *args, **kwargs))
+
+    return run

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
-from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,34 +16,39 @@ from kombu.utils.uuid import uuid
 
 from outbox_core.common.django_threads import orm_executor
 from outbox_core.common.ids import join_key
-from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import is_async
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.run.branches import Branches, current_branches
 from outbox_core.engine.run.coroutines import run_coroutine
 from outbox_core.engine.workflows.finality import FINALITY, Finality
-from outbox_core.engine.workflows.steps import StepKind, StoredStep
-from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
+from outbox_core.engine.workflows.steps import StepKind, StoredStep, require_name
+from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt, current_step, running_attempts
+from outbox_core.tasks.sending.undos import require_undo
+from outbox_core.tasks.steps import calling, transactions, waits
 from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments, Given
 from outbox_core.tasks.steps.async_transaction import transact_async
-from outbox_core.tasks.steps.calls import require_durable, signature_arguments
-from outbox_core.tasks.steps.log import StepLog, Suspension
+from outbox_core.tasks.steps.calls import signature_arguments
+from outbox_core.tasks.steps.eager import EagerLog
+from outbox_core.tasks.steps.gate import Suspension
 from outbox_core.tasks.steps.options import StepOptions, step_options
-from outbox_core.tasks.steps.unawaited import call_synchronous_body, require_synchronous_body
 from outbox_core.tasks.task import calling_task, is_durable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
     from concurrent.futures import Executor
     from contextlib import AbstractContextManager
+    from datetime import datetime
 
     from outbox_core.common.limits import Duration
     from outbox_core.engine.workflows.steps import StepKey
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.tasks.steps.log import StepLog
 
     Awaited = Coroutine[Any, Any, Any]
+
+_MAX_PROGRESS_BYTES = 16 * 1024
 
 
 class StepsWithOptions(NamedTuple):
@@ -55,12 +59,12 @@ class StepsWithOptions(NamedTuple):
 
 
 class _Steps:
-    """What a step does once it has begun. These methods block."""
+    """What synchronous and async tasks share."""
 
     run: Callable[..., Any]
     transaction: Callable[..., Any]
 
-    def __init__(self, log: StepLog, options: StepOptions | None = None) -> None:
+    def __init__(self, log: StepLog | EagerLog, options: StepOptions | None = None) -> None:
         self._log = log
         self._options = options
 
@@ -80,8 +84,14 @@ class _Steps:
 
         It is stored before the next step, or when the run ends. A run that repeats this line does not set it back.
         """
+        log = self._log
+        if log.gate.stopped is not None:  # A `finally` block that a wait passes through sets nothing.
+            return
         with _never_retried():
-            self._log.set_progress(value)
+            self._require_outside_steps("set_progress")
+            text = _progress_text(value)
+        if not isinstance(log, EagerLog):
+            log.writer.progress = text
 
     @property
     def idempotency_key(self) -> str:
@@ -98,7 +108,7 @@ class _Steps:
         Use it instead of `datetime.now()` outside steps, because it is the same in every run. It is in UTC, does not
         advance between steps, and is not awaited. After a sleep or a timeout, it is the time at which that was due.
         """
-        return self._log.time_reached()
+        return self._log.table.time_reached(self._log.started_at)
 
     def patched(self, name: str) -> bool:
         """Return whether this call takes the new path that a deploy has added. It is not awaited.
@@ -106,53 +116,53 @@ class _Steps:
         The answer is False for a call that had already passed this place when the patch was released, and otherwise
         True. It is stored, so that every run of the call gets the same answer for this name. `--from-start` forgets it.
         """
-        return self._log.patched(name)
+        log = self._log
+        require_name(name, "a patch's name")
+        self._require_outside_steps(f"patched({name!r})")
+        if isinstance(log, EagerLog):
+            return True
+        with log.gate.lock:
+            return log.table.path.patched(name, precedes_call=log.sent.expects_call())
+
+    def _add_undo(self, name: str, signature: Any, *, on_failure: bool) -> None:
+        require_name(name, "an undo's name")
+        self._require_outside_steps(f"add_undo({name!r})")
+        require_undo(self._log.task.app, signature, "add_undo")
+        if not isinstance(on_failure, bool):
+            raise InvalidInputError(f"add_undo: on_failure must be True or False, not {on_failure!r:.80}")
+        if not isinstance(self._log, EagerLog):
+            self._log.undos.add(name, signature, on_failure=on_failure)
+
+    def _drop_undo(self, name: str) -> None:
+        require_name(name, "an undo's name")
+        self._require_outside_steps(f"drop_undo({name!r})")
+        if not isinstance(self._log, EagerLog):
+            self._log.undos.drop(name)
+
+    def _store_undos(self) -> None:
+        if not isinstance(self._log, EagerLog):
+            self._log.writer.store_undos()
+
+    def _require_outside_steps(self, what: str) -> None:
+        outer = current_step.get()
+        if outer is not None and outer[0] is self._log:
+            raise InvalidInputError(f"{what} cannot be inside step {outer[1].label!r}; call it from the task")
 
     def _numbered(self, name: str, given: Given | None) -> tuple[StepKey, Arguments]:
-        key = (name, self._log.number(name, self._options))
-        return key, self._log.arguments(key, given) if given else NO_ARGUMENTS
+        log = self._log
+        try:
+            require_name(name, "a step's name")
+            self._require_outside_steps(f"step {name!r}")
+            key = log.table.number(name, self._options)
+        except InvalidInputError as error:
+            log.gate.refuse(error)
+            raise
+        return key, log.arguments(key, given) if given else NO_ARGUMENTS
 
     def _entered(self, name: str, kind: StepKind, given: Given | None = None) -> AbstractContextManager[StoredStep]:
         key, arguments = self._numbered(name, given)
         paged = self._log.pass_paged(key, kind, arguments)
-        return nullcontext(paged) if paged else self._log.entered(*key, kind, arguments)
-
-    def _transaction(self, step: StoredStep, body: Callable[[OutboxTransaction], object]) -> Any:
-        require_synchronous_body(step, body)
-        log = self._log
-        if not step.has_result:
-            call_body = log.limited(step, partial(call_synchronous_body, step, body))
-            step = log.transact(step, lambda opened: log.with_value(step, call_body(opened)))
-            log.after_transaction(step)
-        return log.result(step)
-
-    def _sleep(self, step: StoredStep, duration: Duration | datetime) -> None:
-        log = self._log
-        if step.until is None:
-            log.before_wait()
-            step = log.record(replace(step, until=_moment(step, duration)))
-        if step.until and step.until > log.now():
-            log.suspend(step)
-
-    def _wait_for(self, step: StoredStep, timeout: Duration | datetime | None) -> Any:
-        log = self._log
-        if step.has_result:
-            return log.result(step)
-        if signalled := log.take_signal(step):
-            return log.result(log.record(signalled))
-        if not log.is_stored(step):
-            log.before_wait()
-            step = log.record(replace(step, until=None if timeout is None else _moment(step, timeout)))
-        if not log.has_timed_out(step):
-            log.suspend(step)
-        with log.running(step):
-            raise StepTimeoutError(f"no signal {step.name!r} arrived in time")
-
-    def _call(self, step: StoredStep, signature: Any, *, propagate: bool) -> Any:
-        require_durable(self._log.task.app, signature)
-        if not isinstance(propagate, bool):
-            raise InvalidInputError(f"step {step.label!r}: propagate must be True or False, not {propagate!r:.80}")
-        return self._log.call(step, signature, propagate=propagate)
+        return nullcontext(paged) if paged else self._log.entered(key, kind, arguments)
 
 
 class Steps(_Steps):
@@ -187,7 +197,7 @@ class Steps(_Steps):
     def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Any:
         """Commit the writes of `body(transaction)` exactly once, and return its result. It may be called again."""
         with self._entered(name, StepKind.TRANSACTION, Given(body)) as step:
-            return self._transaction(step, body)
+            return transactions.transaction(self._log, step, body)
 
     def add_undo(self, name: str, /, signature: Any, *, on_failure: bool = True) -> None:
         """Have a durable task called if this call is cancelled or fails. Add it before the step that it undoes.
@@ -195,23 +205,23 @@ class Steps(_Steps):
         The task gets the result of the next step with this name as its first argument, or None if that has not
         finished. With `on_failure=False`, a failed call stays retryable, and is undone only if it is cancelled.
         """
-        self._log.add_undo(name, signature, on_failure=on_failure)
-        self._log.store_undos()
+        self._add_undo(name, signature, on_failure=on_failure)
+        self._store_undos()
 
     def drop_undo(self, name: str, /) -> None:
         """Remove the latest undo with this name."""
-        self._log.drop_undo(name)
-        self._log.store_undos()
+        self._drop_undo(name)
+        self._store_undos()
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> None:
         """Suspend the task for a duration, or until a time."""
         with self._entered(name, StepKind.SLEEP) as step:
-            self._sleep(step, duration)
+            waits.sleep(self._log, step, duration)
 
     def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any:
         """Return the value of the next signal with this name, suspending the task. Raises StepTimeoutError."""
         with self._entered(name, StepKind.WAIT_FOR) as step:
-            return self._wait_for(step, timeout)
+            return waits.wait_for(self._log, step, timeout)
 
     def call(self, name: str, /, signature: Any, *, propagate: bool = True) -> Any:
         """Start a durable signature, suspend the task until it has ended, and return its result or raise its error.
@@ -219,7 +229,7 @@ class Steps(_Steps):
         With `propagate=False`, the error of a task, or of each member of a group, is returned in place of its result.
         """
         with self._entered(name, StepKind.CALL, Given(None, *signature_arguments(signature))) as step:
-            return self._call(step, signature, propagate=propagate)
+            return calling.call(self._log, step, signature, propagate=propagate)
 
 
 class AsyncSteps(_Steps):
@@ -241,26 +251,26 @@ class AsyncSteps(_Steps):
 
     def add_undo(self, name: str, /, signature: Any, *, on_failure: bool = True) -> Awaitable[None]:
         """Like `Steps.add_undo`. Awaiting it stores the undo at once. Otherwise it is stored before the next step."""
-        self._log.add_undo(name, signature, on_failure=on_failure)
-        return _OptionalWait(partial(self._in_thread, self._log.store_undos))
+        self._add_undo(name, signature, on_failure=on_failure)
+        return _OptionalWait(partial(self._in_thread, self._store_undos))
 
     def drop_undo(self, name: str, /) -> Awaitable[None]:
         """Like `Steps.drop_undo`. It is stored as in `add_undo`."""
-        self._log.drop_undo(name)
-        return _OptionalWait(partial(self._in_thread, self._log.store_undos))
+        self._drop_undo(name)
+        return _OptionalWait(partial(self._in_thread, self._store_undos))
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> Awaited:
         """Like `Steps.sleep`."""
-        return self._tracked(name, StepKind.SLEEP, lambda step: self._after_yielding(self._sleep, step, duration))
+        return self._tracked(name, StepKind.SLEEP, lambda step: self._after_yielding(waits.sleep, step, duration))
 
     def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Awaited:
         """Like `Steps.wait_for`."""
-        return self._tracked(name, StepKind.WAIT_FOR, lambda step: self._after_yielding(self._wait_for, step, timeout))
+        return self._tracked(name, StepKind.WAIT_FOR, lambda step: self._after_yielding(waits.wait_for, step, timeout))
 
     def call(self, name: str, /, signature: Any, *, propagate: bool = True) -> Awaited:
         """Like `Steps.call`."""
         given = Given(None, *signature_arguments(signature))
-        call = partial(self._call, signature=signature, propagate=propagate)
+        call = partial(calling.call, signature=signature, propagate=propagate)
         return self._tracked(name, StepKind.CALL, partial(self._after_yielding, call), given)
 
     def _tracked(
@@ -272,19 +282,19 @@ class AsyncSteps(_Steps):
         token = object()
 
         async def step() -> Any:
-            del log.unawaited[token]
+            del log.gate.unawaited[token]
             if paged := log.pass_paged(key, kind, arguments):
                 return await work(paged)
             try:
-                with log.entered(*key, kind, arguments) as entered, (current_branches.get() or Branches()).step():
+                with log.entered(key, kind, arguments) as entered, (current_branches.get() or Branches()).step():
                     return await work(entered)
             except Suspension:
-                while log.in_progress:  # noqa: ASYNC110 - a task group would cancel the overlapping steps
+                while log.gate.in_progress:  # noqa: ASYNC110 - a task group would cancel the overlapping steps
                     await asyncio.sleep(0.01)
                 raise
 
         coroutine = step()
-        log.unawaited[token] = (name, ref(coroutine))
+        log.gate.unawaited[token] = (name, ref(coroutine))
         return coroutine
 
     async def _run(self, function: Callable[..., Any], args: Any, kwargs: Any, step: StoredStep) -> Any:
@@ -315,11 +325,14 @@ class AsyncSteps(_Steps):
     async def _await_transaction(self, body: Callable[[Any], object], client: object, step: StoredStep) -> Any:
         log = self._log
         if client is None:
-            return await self._unless_ended(self._transaction, step, body)
-        if not step.has_result:
-            await self._in_thread(log.before_transaction)
-            step = await transact_async(log, step, body, client)
-            await self._in_thread(log.after_transaction, step)
+            return await self._unless_ended(transactions.transaction, step, body)
+        if step.has_result:
+            return log.result(step)
+        if isinstance(log, EagerLog):
+            return log.result(await transact_async(log, step, body, client))
+        await self._in_thread(transactions.before_transaction, log)
+        step = await transact_async(log, step, body, client)
+        await self._in_thread(transactions.after_transaction, log, step)
         return log.result(step)
 
     async def _after_yielding(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:
@@ -328,15 +341,15 @@ class AsyncSteps(_Steps):
         return await self._unless_ended(function, step, *args)
 
     async def _unless_ended(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:
-        """Call a function in a thread, unless its step has ended, so that it cannot block."""
+        """Call a function of the log and a step in a thread, unless its step has ended, so that it cannot block."""
         if step.is_settled(self._log.now()) and not is_large(step.value):
-            return function(step, *args)
-        return await self._in_thread(function, step, *args, executor=orm_executor())
+            return function(self._log, step, *args)
+        return await self._in_thread(function, self._log, step, *args, executor=orm_executor())
 
     async def _in_thread(self, function: Callable[..., Any], *args: Any, executor: Executor | None = None) -> Any:
         """A thread cannot be cancelled, so it finishes and stores its step even if nothing awaits it any more."""
         thread = asyncio.get_running_loop().run_in_executor(executor, copy_context().run, function, *args)
-        thread.add_done_callback(self._log.keep_open())
+        thread.add_done_callback(self._log.gate.keep_open())
         return await asyncio.shield(thread)
 
 
@@ -356,7 +369,7 @@ def _steps_of(task: Any) -> Steps | AsyncSteps:
     return AsyncSteps(log) if task.outbox_async else Steps(log)
 
 
-def _log_of(task: Any) -> StepLog:
+def _log_of(task: Any) -> StepLog | EagerLog:
     """A task that another one calls as a function shares that one's steps."""
     attempt = current_attempt.get()
     caller = calling_task(task.app) or (attempt.task if attempt else None)
@@ -374,7 +387,7 @@ def _log_of(task: Any) -> StepLog:
         return _log_without_task(task)
     request = caller.request
     if request.is_eager:
-        log: StepLog = vars(request).setdefault("_outbox_steps", StepLog(task, request.id))
+        log: EagerLog = vars(request).setdefault("_outbox_steps", EagerLog(task, request.id))
         return log
     if attempt is None and not is_durable(caller):
         raise ConfigurationError(
@@ -390,17 +403,17 @@ def _log_of(task: Any) -> StepLog:
     return steps
 
 
-def _log_without_task(task: Any) -> StepLog:
+def _log_without_task(task: Any) -> StepLog | EagerLog:
     """A thread does not know which run has started it. Where nothing runs, the task was called as a function."""
     if running := current_step.get():
-        log: StepLog = running[0]
+        log: StepLog | EagerLog = running[0]
         return log
     if running_attempts:
         raise ConfigurationError(
             f"task {task.name}: `self.step` is not available in another thread; "
             "take `step = self.step` in the task's body, and use that in the thread"
         )
-    return StepLog(task, uuid())
+    return EagerLog(task, uuid())
 
 
 @contextmanager
@@ -418,15 +431,15 @@ def _require_function(step: StoredStep, function: object) -> None:
         raise InvalidInputError(f"step {step.label!r}: pass the function and its arguments, not the result of a call")
 
 
-def _moment(step: StoredStep, given: Duration | datetime) -> datetime:
-    """As in Celery, a time without a zone is in UTC."""
-    if isinstance(given, datetime):
-        return given.astimezone(UTC) if given.tzinfo else given.replace(tzinfo=UTC)
-    if isinstance(given, timedelta) and given < timedelta(0):
-        return step.at
-    if isinstance(given, int | float) and given < 0:
-        return step.at
-    return step.at + as_duration(given, f"step {step.label!r}")
+def _progress_text(value: object) -> str:
+    try:
+        text = json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+        size = len(text.encode())
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidInputError(f"set_progress takes a JSON value: {error}") from None
+    if size > _MAX_PROGRESS_BYTES:
+        raise InvalidInputError(f"set_progress takes at most {_MAX_PROGRESS_BYTES} bytes of JSON; got {size}")
+    return text
 
 
 class _NoStepsError(ConfigurationError, AttributeError):

@@ -16,26 +16,30 @@ from outbox_core.errors import (
 )
 from outbox_core.events.transaction import ConflictPauses
 from outbox_core.tasks.steps.body_tasks import BodyTasks
+from outbox_core.tasks.steps.eager import EagerLog
+from outbox_core.tasks.steps.transactions import step_writer, transacting
 from outbox_core.tasks.steps.unawaited import never_awaited, requiring_awaits
 from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.common.transactions import AsyncTransaction, Transaction
+    from outbox_core.common.transactions import AsyncTransaction
     from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.tasks.steps.log import StepLog
 
 _REMEDY = "await each write, call and asyncio task before the body returns"
 
 
-async def transact_async(log: StepLog, step: StoredStep, body: Callable[[Any], object], client: object) -> StoredStep:
-    """Commit the writes and calls of `body(session)` together with its step. Call `log.before_transaction` first.
+async def transact_async(
+    log: StepLog | EagerLog, step: StoredStep, body: Callable[[Any], object], client: object
+) -> StoredStep:
+    """Commit the writes and calls of `body(session)` together with its step. Call `before_transaction` first.
 
     The body is called again after a conflict. Cancelling it aborts the transaction, but a commit that has begun
     finishes first, so that the run knows whether the step is stored.
     """
-    with log.transacting(step) as (store, runtime), acting_for(store.tenant_id):
+    with transacting(log, step) as (store, runtime), acting_for(store.tenant_id):
         pauses = ConflictPauses(runtime)
         while True:
             try:
@@ -49,10 +53,13 @@ async def transact_async(log: StepLog, step: StoredStep, body: Callable[[Any], o
             await asyncio.to_thread(runtime.clock.sleep, pause_s)
 
 
-async def _call_body(log: StepLog, step: StoredStep, body: Callable[[Any], object], session: object) -> object:
+async def _call_body(
+    log: StepLog | EagerLog, step: StoredStep, body: Callable[[Any], object], session: object
+) -> object:
     if not callable(body):
         raise InvalidInputError(f"step {step.label!r}: pass the body itself, not the result of a call")
-    log.before_body(step)
+    if not isinstance(log, EagerLog):
+        log.output.begin_again(step.label)
     async with outbox_of(log.task).using(session):
         with requiring_awaits(step, [session], _REMEDY) as returned:
             tasks = BodyTasks(session, log.task.__module__)
@@ -68,12 +75,13 @@ async def _call_body(log: StepLog, step: StoredStep, body: Callable[[Any], objec
             return value
 
 
-async def _commit(log: StepLog, ended: StoredStep, transaction: AsyncTransaction) -> None:
-    def write_step(opened: Transaction) -> None:
-        log.step_writer(ended)(opened)
-
+async def _commit(log: StepLog | EagerLog, ended: StoredStep, transaction: AsyncTransaction) -> None:
     try:
-        await transaction.commit(write_step, committed=partial(log.note_committed, ended))
+        if isinstance(log, EagerLog):
+            await transaction.commit(lambda _opened: None, committed=lambda: None)
+        else:
+            committed = partial(log.writer.note_stored, ended)
+            await transaction.commit(step_writer(log, ended), committed=committed)
     except asyncio.CancelledError as cancellation:
         if isinstance(cancellation.__cause__, UnclearCommitError):  # The task must not go on as if it had aborted.
             raise cancellation.__cause__ from None

@@ -11,7 +11,7 @@ from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.workflows.paths import OpenWait, Patch, PathChange
 from outbox_core.engine.workflows.steps import MAX_STEPS, Wait, Workflow, wait_target
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.steps.log import WAITS
+from outbox_core.tasks.steps.gate import WAITS
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -25,7 +25,7 @@ _LONGEST_HOLD = timedelta(minutes=1)
 
 
 class RunPath:
-    """`expected` is the open wait until the run has returned to it. The `StepLog`'s lock protects this object."""
+    """`expected` is the open wait until the run has returned to it. The gate's lock protects this object."""
 
     def __init__(self, workflow: Workflow, claims: int, worker: str) -> None:
         self.expected = _with_number(workflow)

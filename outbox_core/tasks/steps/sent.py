@@ -21,21 +21,29 @@ from hashlib import sha256
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from celery import Task
+from celery.canvas import Signature
 from celery.result import ResultBase, result_from_tuple
 from kombu.utils.encoding import safe_repr
 
+from outbox_core.base import OutboxBase
+from outbox_core.errors import DefinitiveError
 from outbox_core.tasks.results import bind_to_tenants, bound_tenants
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.steps.arguments import short_hash
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
+    from outbox_core.engine.workflows.steps import SentRecord, StepKey
     from outbox_core.tasks.sending.block import TaskBlock
     from outbox_core.tasks.steps.outside import Outgoing
 
 _LINES_PER_TEXT = 10_000
 _HASH_CHARS = 8
+
+_SENDING_METHODS = {"delay", "apply_async", "publish", "signal", "append"}
+_SENDING_METHODS |= {f"a{name}" for name in _SENDING_METHODS}
 
 _ANY_ARGUMENTS = "any"
 """In place of the hash, for a call that an earlier release has made without a record."""
@@ -120,6 +128,11 @@ class SentCalls:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._token = object()
+        self.has_records = False
+        self.taking_over: set[StepKey] = set()
+        """The new steps into which a release may have moved a recorded call."""
+        self._sending_steps: set[StepKey] = set()
+        """The steps whose function only makes a call, as `mail.delay` does."""
         self._unmatched: dict[_Place, dict[str, deque[str]]] = {}
         """The results of the recorded calls, by their place and hash."""
         self._positions: dict[_Place, int] = {}
@@ -138,11 +151,16 @@ class SentCalls:
 
     # The calls of earlier runs
 
-    def load(self, texts: Iterable[tuple[int, str]]) -> None:
-        """Read the stored records. Each text comes with the position of the step that has followed its calls."""
+    def load(self, records: Mapping[int, SentRecord], read: Callable[[Sequence[str]], Mapping[str, str]]) -> None:
+        """Take over the stored records. `read` returns the texts of chunks."""
+        ids = [record.chunk_id for record in records.values() if record.chunk_id]
+        texts = read(ids) if ids else {}
+        if not texts.keys() >= set(ids):
+            raise DefinitiveError("the record of the calls outside steps is missing from the collection `chunks`")
+        self.has_records = True
         unmatched: dict[_Place, dict[str, deque[str]]] = defaultdict(lambda: defaultdict(deque))
-        for position, text in texts:
-            for line in text.splitlines():
+        for _number, record in sorted(records.items()):
+            for line in (record.text or texts[record.chunk_id]).splitlines():
                 after, in_handler, what, digest, result = line.split(" ", 4)
                 place = _Place(after, in_handler == "1", what)
                 if digest == _REFUSED:
@@ -155,7 +173,7 @@ class SentCalls:
                     self._raised.add((place, digest))
                 else:
                     unmatched[place][digest].append(result)
-                    self._positions[place] = position
+                    self._positions[place] = record.position
         self._unmatched = dict(unmatched)
 
     def _place(self, what: str) -> _Place:
@@ -221,6 +239,29 @@ class SentCalls:
         """Return whether an unmatched call has followed the step at a position, other than in an exception handler."""
         with self._lock:
             return any(self._positions[one] > position and not one.in_handler for one in self._unmatched)
+
+    # A release that moves a call into a step
+
+    def note_function(self, key: StepKey, function: object) -> None:
+        """Note the function of a step that is about to begin."""
+        owner = getattr(function, "__self__", None)
+        if isinstance(owner, Task | Signature | OutboxBase) and getattr(function, "__name__", "") in _SENDING_METHODS:
+            self._sending_steps.add(key)
+
+    def only_sends(self, key: StepKey) -> bool:
+        """Return whether a step's function does nothing but make a call that may be recorded."""
+        return key in self._sending_steps and key in self.taking_over
+
+    def takes_over_call(self, key: StepKey, *, is_sleep_over: bool) -> bool:
+        """Note a new step, and return whether it may run before the open wait, in place of a recorded call.
+
+        A function that does more than make a call could be work that belongs after the wait. It may run only if the
+        task was refused for a call, and if the wait is a sleep that is over, so that no answer can be skipped.
+        """
+        if not self.expects_call():
+            return False
+        self.taking_over.add(key)
+        return key in self._sending_steps or (is_sleep_over and self.was_refused)
 
     # The calls of this run
 
@@ -292,7 +333,7 @@ class SentCalls:
                 self._take(place, digest)
 
     def take_texts(self) -> Iterator[tuple[int, str]]:
-        """Yield the records to store, as `load` reads them. A call that a batch still holds is left for later."""
+        """Yield each new record's position and text. A call that a batch still holds is left for later."""
         with self._lock:
             followed, self._followed = self._followed, []
             for position, section in followed:

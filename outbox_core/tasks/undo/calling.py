@@ -91,10 +91,10 @@ def _call(self: Any, signatures: UndoSignatures, undo: Undo) -> Exception | None
     except TransientError:
         raise
     except Exception as error:  # noqa: BLE001 - decoders are user code
-        steps.number(undo.name)  # The later undos of this name keep their steps.
+        steps.table.number(undo.name)  # The later undos of this name keep their steps.
         return error
     try:
         self.step.call(undo.name, signature)
     except Exception as error:  # noqa: BLE001 - the undo's own error
-        return None if steps.is_of_called_task(error) else error
+        return None if steps.failures.is_of_called_task(error) else error
     return None

@@ -378,7 +378,7 @@ def test_bad_input_fails_the_task_with_one_error(timed, kit, says):
 
 def test_the_number_of_steps_is_limited(timed, kit, monkeypatch):
     assert limits.MAX_STEPS == 2_000
-    monkeypatch.setattr("outbox_core.tasks.steps.log.MAX_STEPS", 50)
+    monkeypatch.setattr("outbox_core.tasks.steps.table.MAX_STEPS", 50)
     timed._task("endless", lambda self: [self.step.run("turn", timed.do, 1) for _ in range(10**6)]).delay()
     kit.drain_and_run_all()
     kit.assert_dead("endless", says="at most 50 steps")

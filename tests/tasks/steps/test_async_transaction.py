@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
+from outbox_core.tasks.steps.writer import StepWriter
 from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import DuplicateKeyError, PyMongoError
 
@@ -17,7 +18,6 @@ from outbox_core.engine.mongo.transactions import MongoTransaction
 from outbox_core.engine.run.running import current_transaction
 from outbox_core.errors import UnclearCommitError
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.steps.stored import StoredStepLog
 from tests.cluster.failpoints import failing, write_concern_error
 from tests.waiting import wait_until
 
@@ -228,16 +228,16 @@ def test_cancelling_the_body_aborts_the_transaction(flows, shop):
 
 
 def test_a_commit_that_has_begun_outlasts_a_cancellation(flows, shop, monkeypatch):
-    step_writer = StoredStepLog.step_writer
+    write = StepWriter.write
 
     async def flow(self, client):
         step = asyncio.ensure_future(self.step.transaction("bill", shop.write, client=client))
 
-        def cancel_first(log, ended):
+        def cancel_first(*args):
             step.get_loop().call_soon_threadsafe(step.cancel)
-            return step_writer(log, ended)
+            return write(*args)
 
-        monkeypatch.setattr(StoredStepLog, "step_writer", cancel_first)
+        monkeypatch.setattr(StepWriter, "write", cancel_first)
         await asyncio.wait([step])
         if step.cancelled():
             raise self.retry(countdown=0)

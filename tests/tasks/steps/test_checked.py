@@ -371,7 +371,7 @@ def test_a_retried_run_is_not_replaced_before_its_finished_steps(service):
     ids=["too many steps", "nested step", "result that cannot be stored"],
 )
 def test_a_task_cannot_catch_the_refusal_of_a_step(timed, monkeypatch, refused, says):
-    monkeypatch.setattr("outbox_core.tasks.steps.log.MAX_STEPS", 3)
+    monkeypatch.setattr("outbox_core.tasks.steps.table.MAX_STEPS", 3)
     service = Service(timed, autoretry_for=(Exception,))
 
     def code(step):

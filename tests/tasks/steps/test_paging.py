@@ -22,7 +22,7 @@ from outbox_core.engine.workflows.steps import PageRange, StepKind, StoredStep
 from outbox_core.engine.workflows.store import pages as stored_pages
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.operations.tasks.unpaging import unpage
-from outbox_core.tasks.steps import arguments, log
+from outbox_core.tasks.steps import arguments, table
 from tests.tasks.steps.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T12")
@@ -386,7 +386,7 @@ def test_a_lost_page_fails_the_task_and_repeats_nothing(service, forget_cache):
 
 
 def test_work_is_refused_above_the_limit_of_all_results(service, monkeypatch):
-    monkeypatch.setattr(log, "MAX_RESULT_BYTES", 200)
+    monkeypatch.setattr(table, "MAX_RESULT_BYTES", 200)
     service.start(loop(service))
     assert (service.state, "limited to 200 bytes" in service.error) == ("failed", True)
     assert service.row.moved_steps

@@ -14,7 +14,7 @@ import pytest
 from outbox_core import InvalidInputError, OutboxWarning, StepTimeoutError
 from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.errors import RunCancelledError
-from outbox_core.tasks.steps.checked import CheckedStepLog
+from outbox_core.tasks.steps.log import StepLog
 from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T30")
@@ -226,7 +226,7 @@ def test_a_wait_is_open_before_its_suspension_is_stored(timed, kit, monkeypatch)
         raise RunCancelledError
 
     with monkeypatch.context() as patch, suppress(RunCancelledError):
-        patch.setattr("outbox_core.tasks.steps.stored.StoredStepLog.suspend", crash)
+        patch.setattr("outbox_core.tasks.steps.log.StepLog.suspend", crash)
         service.start(partial(reviewed, service))
     service.release(partial(pays, service))
     kit.advance(timedelta(minutes=10))
@@ -275,15 +275,15 @@ class Overlap:
     def __init__(self, monkeypatch):
         self._has_started = threading.Event()
         self._has_waited = threading.Event()
-        suspend = CheckedStepLog.suspend
+        suspend = StepLog.suspend
 
-        def suspend_and_tell(log, step):
+        def suspend_and_tell(*args):
             try:
-                suspend(log, step)
+                suspend(*args)
             finally:
                 self._has_waited.set()
 
-        monkeypatch.setattr(CheckedStepLog, "suspend", suspend_and_tell)
+        monkeypatch.setattr(StepLog, "suspend", suspend_and_tell)
 
     def work(self):
         self._has_started.set()

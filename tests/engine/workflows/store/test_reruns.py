@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 from celery import chord, group
 
-from outbox_core.tasks.steps.log import StepLog
+from outbox_core.tasks.steps.gate import RunGate
 from tests.tasks.canvas.test_canvas import OPERATOR
 
 pytestmark = pytest.mark.promise("T16")
@@ -146,8 +146,8 @@ def test_a_run_ends_only_when_its_overlapping_steps_have(flows, cancelling):
 def test_a_run_that_returns_waits_for_the_step_of_another_thread(flows, monkeypatch):
     started = threading.Event()
     is_ending = threading.Event()
-    close = StepLog.close
-    monkeypatch.setattr(StepLog, "close", lambda log: is_ending.set() or close(log))
+    close = RunGate.close
+    monkeypatch.setattr(RunGate, "close", lambda gate: is_ending.set() or close(gate))
 
     def charge():
         started.set()
