@@ -265,7 +265,7 @@ class EventMethods(TaskMethods):
     def unsubscribe(self, tenant: Id, sub_id: Id) -> bool:
         """Remove a subscription, and return whether it existed.
 
-        Its waiting calls and deliveries are dropped, even if a new subscription then takes its id.
+        Its waiting calls are dropped as they become due. A webhook's deliveries never go to a new endpoint with its id.
         """
         from outbox_core.events.subscribing import unsubscribe  # noqa: PLC0415 - as in subscribe
 

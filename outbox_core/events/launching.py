@@ -239,7 +239,7 @@ def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
     """Return the outcome of a launch that must not run, or None if it must."""
     if _was_dropped(job):
         return Dropped(DropReason.SUBSCRIPTION_DISABLED)
-    subscription = _current_subscription(job)
+    subscription = _current_subscription(runtime, job)
     if not isinstance(subscription, Subscription):
         return subscription
     if subscription.mode == BOARD_MODE:
@@ -338,7 +338,7 @@ def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscriptio
     return Rerouted(wanted) if must_move or wanted.key or lacks_limit or lacks_queue else None
 
 
-def _current_subscription(job: EventJob) -> Subscription | Outcome:
+def _current_subscription(runtime: Runtime, job: EventJob) -> Subscription | Outcome:
     """Return the current subscription, or the effect's outcome if it must not run now.
 
     An effect that has consumed its labels still runs after the match terms change.
@@ -352,7 +352,9 @@ def _current_subscription(job: EventJob) -> Subscription | Outcome:
     if isinstance(subscription, str):
         return Failed(f"the subscription cannot be read: {subscription}", error_class="UnreadableSubscription")
     event = context.events.get(effect.event_id)
-    if is_for_predecessor(subscription, job, effect.seq, event.recorded_at if isinstance(event, Event) else None):
+    recorded_at = event.recorded_at if isinstance(event, Event) else None
+    bots = (runtime.bots.get(name) for name in (effect.bot_id, subscription.bot_id))
+    if is_for_predecessor(subscription, job, recorded_at) and any(bot and bot.sends_webhooks for bot in bots):
         return Dropped(DropReason.SUBSCRIPTION_NOT_FOUND)
     # The stored launches of a declared subscription run, whatever has become of it.
     return subscription if subscription.declared else _if_still_wanted(effect, subscription)

@@ -226,11 +226,11 @@ class Subscription:
         return self.for_all_tenants and self.created_at is not None and self.created_at > now
 
 
-def is_for_predecessor(subscription: Subscription, job: Job, seq: int, recorded_at: datetime | None = None) -> bool:
-    """Return whether a launch or its call was made for a removed subscription, whose id this one has taken.
+def is_for_predecessor(subscription: Subscription, job: Job, recorded_at: datetime | None) -> bool:
+    """Return whether a launch was made for a removed subscription, whose id this one has taken.
 
-    `seq` and `recorded_at` are those of its event. A subscription gets an event that is older than itself only from a
-    backfill, or after the server's clock has gone back.
+    `recorded_at` is that of its event. A subscription gets an event that is older than itself only from a backfill,
+    or after the server's clock has gone back.
     """
     created_at = subscription.created_at
     if created_at is None or subscription.declared or subscription.catch_up or created_at > job.now():
@@ -241,7 +241,7 @@ def is_for_predecessor(subscription: Subscription, job: Job, seq: int, recorded_
     event_time = recorded_at or stored_at
     if subscription.shared:
         return event_time < created_at
-    return subscription.horizon.covers(seq) and event_time <= created_at  # Enabling moves only the horizon.
+    return subscription.horizon.covers(job.effect.seq) and event_time <= created_at  # Enabling moves the horizon.
 
 
 def with_all_tenants(own: Sequence[Subscription], of_all: Iterable[Subscription]) -> list[Subscription]:

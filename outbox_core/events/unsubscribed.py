@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, cast
 
 from outbox_core.common.payload import copy_json
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE, Scope, holds
-from outbox_core.events.subscriptions import is_for_predecessor
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -46,7 +45,7 @@ def _current_call(job: Job, subscription: Subscription | str | None) -> StoredCa
     origin = cast("Origin", call.origin)
     if isinstance(subscription, str):
         return call
-    if subscription is None or not subscription.enabled or is_for_predecessor(subscription, job, origin.seq):
+    if subscription is None or not subscription.enabled:
         must_finish = call.workflow and call.workflow.steps
         return replace(call, revoked=True) if origin.dependent and not must_finish else call
     is_open = origin.provisional and not (origin.shared or call.retries) and subscription.bot_id == job.effect.bot_id

@@ -10,6 +10,7 @@ import inspect
 import sys
 from contextlib import contextmanager
 from functools import cache, partial, wraps
+from operator import methodcaller
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
@@ -313,9 +314,8 @@ def wrap_replace(wrap: Callable[[Any], Any]) -> None:
     Task.replace = wrap(Task.replace)
 
 
-def thread_request(task: Any) -> Any:
-    """Return the request that Celery keeps for a task in this thread."""
-    return task._get_request()
+thread_request = methodcaller("_get_request")
+"""Returns the request that Celery keeps for a task in this thread."""
 
 
 @contextmanager

@@ -572,9 +572,10 @@ def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., 
 
 
 def _call_with_request(task: DurableTask, function: Callable[[], _T]) -> _T:
-    if task.request.called_directly:
+    request = task.request
+    if request.called_directly:
         return call_as_run(task, function)
-    starting = [task, task.request]
+    starting = [task, request]
     try:
         with assigned(_starting_request, starting):
             return call_as_run(task, function)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 ROOT = Path(__file__).parents[2]
-ANYTHING = {"Exception", "BaseException"}
+ANYTHING = {"catchable", "Exception", "BaseException"}
 
 NAMED_EDGES = {
     "outbox_core/boards/projecting.py",
@@ -135,10 +135,9 @@ def handlers_of_anything(tree: ast.AST) -> Iterator[ast.ExceptHandler | ast.Call
         if isinstance(node, ast.ExceptHandler) and (node.type is None or names_in(node.type) & ANYTHING):
             if not (isinstance(node.body[-1], ast.Raise) and node.body[-1].exc is None):
                 yield node
-        elif (
-            isinstance(node, ast.Call)
-            and "suppress" in names_in(node.func)
-            and any(names_in(argument) & ANYTHING for argument in node.args)
+        elif isinstance(node, ast.Call) and (
+            "SuppressErrors" in names_in(node.func)
+            or ("suppress" in names_in(node.func) and any(names_in(argument) & ANYTHING for argument in node.args))
         ):
             yield node
 
@@ -157,7 +156,7 @@ def modules(*folders: str, containing: tuple[str, ...]) -> Iterator[tuple[str, a
 
 
 def test_only_the_listed_files_catch_every_exception() -> None:
-    sources = modules("outbox_core", "tasks", containing=("Exception", "except:"))
+    sources = modules("outbox_core", "tasks", containing=("Exception", "except:", "catchable", "SuppressErrors"))
     found = {name for name, tree in sources if any(handlers_of_anything(tree))}
     assert found == NAMED_EDGES
 
@@ -205,6 +204,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "workflows",
         "results",
         *("output", "output_flusher", "output_poller"),  # As with a result, an id is enough. Tenants share commands.
+        "unreached",  # A revocation can be for all tenants.
         "limiters",
         "surveys",  # A limit can be shared by all tenants.
         "lines",  # As above.

@@ -32,6 +32,7 @@ from outbox_core.store import (
     TenantData,
     TenantGroup,
     TenantStore,
+    UnreachedStore,
 )
 from outbox_core.tasks.data import TaskData
 
@@ -161,6 +162,10 @@ class FaultyStore:
     def pauses(self) -> PauseStore:
         proxy: PauseStore = self._proxy("pauses", PauseStore, self._store.pauses)
         return proxy
+
+    @property
+    def unreached(self):
+        return self._proxy("unreached", UnreachedStore, self._store.unreached)
 
     @property
     def limiters(self):

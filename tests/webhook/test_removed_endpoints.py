@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from outbox_core import InvalidInputError, SubscriptionNotFoundError
-from outbox_core.testing import OutboxTest
 
 pytestmark = pytest.mark.promise("E71")
 
@@ -46,19 +45,6 @@ def test_a_backfill_of_a_removed_endpoint_does_not_reach_the_new_one(kit, endpoi
     kit.outbox.subscribe(owner, "shop", "webhook", vars=endpoints.vars("new"))
     kit.run_to_the_end()
     assert endpoints.requests_to("old") + endpoints.requests_to("new") == []
-
-
-def test_the_waiting_call_of_a_removed_subscription_does_not_run_for_its_successor(app):
-    urls = []
-    task = app.task(name="shop.post", shared=False)(lambda url: urls.append(url))  # noqa: PLW0108 - a signature
-    with OutboxTest(app=app) as kit:
-        kit.outbox.subscribe("test", "shop", task, vars={"url": "old"}, delay="1m")
-        publish(kit, 0)
-        kit.outbox.unsubscribe("test", "shop")
-        kit.outbox.subscribe("test", "shop", task, vars={"url": "new"})
-        publish(kit, 1)
-        kit.run_to_the_end()
-    assert urls == ["new"]
 
 
 @every_owner

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import threading
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -115,6 +115,8 @@ class Attempt:
         self._follow_ons = FollowOns(task, run, self._state, self._retry)
         self._failures = Failures(task, run, self._state, worker, self._steps, self._retry)
         self._check = StopCheck(run.runtime.clock)
+        self._has_soft = False
+        """Whether the call has a soft time limit, which the pool may apply."""
         self._result: object = None
         self._outcome: Outcome | None = None
         self._lost: Exception | None = None
@@ -311,6 +313,7 @@ class Attempt:
         if self.is_batched:
             return self._call(body, None, None)
         hard, soft = time_limits(task, request.timelimit, self._worker.time_limits)
+        self._has_soft = soft is not None
         if task.outbox_async:
             self._worker.lifespan.enter()
         self._check = StopCheck(self.run.runtime.clock, hard, soft, self._revocation_check())
@@ -394,7 +397,7 @@ class Attempt:
         if soft and (hard is None or soft <= hard):
             soft_limit = (soft, SoftTimeLimitExceeded)
         try:
-            relaying = self.run.runtime.interrupt.relaying(SoftTimeLimitExceeded)
+            relaying = self.run.runtime.interrupt.relaying(SoftTimeLimitExceeded) if self._has_soft else nullcontext()
             with relaying, self.run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
                 if stopped := self._run_body(body):
                     return stopped

@@ -178,7 +178,7 @@ class FollowOns:
         """Call the links, the chain's next step and the chord, instead of the tracer, which would after the commit."""
         request = self._task.request
         in_stored_chord = chord_mark(request.chord) is not None
-        if not self._state.is_settled:
+        if not self._state.is_settled and (self._run.call.members or self._run.call.continues):
             self._run.follow_ons += self._ending_dropped(request)
         if not (request.callbacks or request.chain or in_stored_chord):
             return
@@ -196,7 +196,7 @@ class FollowOns:
         After `self.request.chain = None`, those never run, so a chord or a `step.call` fails as it does after Ignore.
         """
         run = self._run
-        if not (run.call.members or run.call.continues) or is_built_in(self._task.name):  # Some hold others' calls.
+        if is_built_in(self._task.name):  # Some hold others' calls.
             return []
         options = {"task_id": request.id, "chord": request.chord, "chain": request.chain}
         remaining = {member for _mark, member, _body in chord_members({"options": options})}

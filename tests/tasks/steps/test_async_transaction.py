@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
-from outbox_core.tasks.steps.writer import StepWriter
 from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import DuplicateKeyError, PyMongoError
 
@@ -18,6 +17,7 @@ from outbox_core.engine.mongo.transactions import MongoTransaction
 from outbox_core.engine.run.running import current_transaction
 from outbox_core.errors import UnclearCommitError
 from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.steps.writer import StepWriter
 from tests.cluster.failpoints import failing, write_concern_error
 from tests.waiting import wait_until
 
