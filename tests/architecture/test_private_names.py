@@ -26,6 +26,7 @@ NOT_CHECKED = {
     **dict.fromkeys(
         ["_content", "_letters", "_limit", "_schedule", "_settings"], "the outbox's own, looked up by a string"
     ),
+    "_INTERRUPTED": "psycopg's, which is extended only if it exists",
     "_termui_impl": "imported only by the type checker",
     "_orig_": "the start of the listed names of a crontab's fields",
 }

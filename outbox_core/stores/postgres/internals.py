@@ -1,11 +1,28 @@
-"""Find the SQLAlchemy sessions that write through a connection, which only SQLAlchemy's private names tell."""
+"""Patches and private names of psycopg and SQLAlchemy. Neither is imported here, because both are optional."""
 
-# ruff: noqa: ANN401, SLF001 - SQLAlchemy is optional, and these of its names are private
+# ruff: noqa: ANN401, SLF001 - the libraries are optional, and these of their names are private
 
 from __future__ import annotations
 
 import sys
 from typing import Any
+
+
+def cancel_queries_on(error: type[BaseException]) -> None:
+    """Make psycopg 3 cancel a query that this exception interrupts, as it does for KeyboardInterrupt.
+
+    Otherwise the query goes on, and its connection stays busy. The patch is applied when the exception is created,
+    because a task may import psycopg just before its query.
+    """
+
+    def __init__(self: BaseException, *args: object) -> None:  # noqa: N807 - it becomes the method
+        super(error, self).__init__(*args)
+        module: Any = sys.modules.get("psycopg.connection")
+        known = getattr(module, "_INTERRUPTED", None)  # A class in older versions, and a tuple in newer ones.
+        if known and not isinstance(self, known):
+            module._INTERRUPTED = (*known, error) if isinstance(known, tuple) else (known, error)
+
+    error.__init__ = __init__  # type: ignore[method-assign]
 
 
 def sessions_using(driver: object) -> list[tuple[Any, Any]]:

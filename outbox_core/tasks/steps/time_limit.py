@@ -29,14 +29,6 @@ if TYPE_CHECKING:
     from outbox_core.feature_runtime import Runtime
 
 
-class StepTimeLimitExceeded(SoftTimeLimitExceeded, KeyboardInterrupt):
-    """Interrupts a step's function. The step itself raises a plain SoftTimeLimitExceeded.
-
-    Libraries expect only KeyboardInterrupt in the middle of a call. For it, psycopg cancels its query and keeps the
-    connection usable, whereas after any other exception the query goes on and the connection stays busy.
-    """
-
-
 def with_time_limit(function: Callable[..., Any], seconds: float, runtime: Runtime) -> Callable[..., Any]:
     """Wrap a function so that it raises SoftTimeLimitExceeded. In a thread, it must check `is_cancelled` for that."""
 
@@ -86,14 +78,14 @@ def _cancelling(first_s: float, period_s: float) -> Iterator[None]:
 def _interrupting(runtime: Runtime, seconds: float, of_run: StopCheck) -> AbstractContextManager[object]:
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("threading"):
-        return runtime.interrupt.repeating(timedelta(seconds=seconds), StepTimeLimitExceeded)
+        return runtime.interrupt.repeating(timedelta(seconds=seconds), SoftTimeLimitExceeded)
     gevent = sys.modules["gevent"]
     timers = ExitStack()
     timer = timers.enter_context(gevent.get_hub().loop.timer(seconds, seconds))
     timers.callback(timer.stop)
-    timer.start(gevent.getcurrent().throw, StepTimeLimitExceeded, update=True)
+    timer.start(gevent.getcurrent().throw, SoftTimeLimitExceeded, update=True)
     if 0 < (left_s := of_run.soft_left_s) < math.inf:  # Celery's gevent pool does not enforce the task's soft limit.
-        timers.enter_context(gevent.Timeout(left_s, StepTimeLimitExceeded))
+        timers.enter_context(gevent.Timeout(left_s, SoftTimeLimitExceeded))
     return timers
 
 
@@ -115,11 +107,9 @@ class _StepCheck(StopCheck):
         try:
             with assigned(current_check, self):
                 yield
-        except StepTimeLimitExceeded as error:
-            raise SoftTimeLimitExceeded().with_traceback(error.__traceback__) from None
         except (SoftTimeLimitExceeded, TaskPredicate, RetryLater):  # The last two are requests, and not errors.
             raise
-        except (Exception, SystemExit) as error:  # A command may exit because of a KeyboardInterrupt.
+        except (Exception, SystemExit) as error:  # A command may exit because it was interrupted.
             reraise_shutdown(error)
             if self.soft_left_s <= 0 or self._has_seen_limit:
                 raise SoftTimeLimitExceeded from error

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import billiard
 from celery import Celery, bootsteps, signals
+from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.imports import symbol_by_name
 
 from outbox_core.common.background import in_background
@@ -325,10 +326,12 @@ class Installation:
 
     def _start(self) -> None:
         from outbox_core.stores.mongo.store import import_all_parts
+        from outbox_core.stores.postgres.internals import cancel_queries_on
         from outbox_core.worker.celery.pool_process import outboxes
 
         import_all_parts()
         all_kinds()  # It imports their code.
+        cancel_queries_on(SoftTimeLimitExceeded)
         _enable_loggers()
         self.in_worker = True
         self.tasks.has_other_workers = True

@@ -65,7 +65,8 @@ def test_the_step_ends_and_the_next_one_can_use_the_client(deploy, mongo_server,
     assert outcomes(shop.use_client, looks=pool == "threads") == dict.fromkeys(clients.CLIENTS, 1)
     assert outcomes(shop.use_client_async) == dict.fromkeys(clients.CLIENTS, 1)
     if pool != "threads":
-        with_tasks_limit = shop.use_client.apply_async(("django", urls), {"limit_s": 600}, soft_time_limit=2)
-        assert with_tasks_limit.get(20) == 1
+        for name in ("django", "psycopg"):
+            with_tasks_limit = shop.use_client.apply_async((name, urls), {"limit_s": 600}, soft_time_limit=2)
+            assert with_tasks_limit.get(20) == 1
     wait_until(lambda: sleeping_queries(postgres) == 0, 5)
     shop.database["rows"].drop()

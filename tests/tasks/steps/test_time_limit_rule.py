@@ -92,9 +92,14 @@ def test_an_error_before_the_limit_is_kept():
         limited(raising(ConnectionError()), 60)()
 
 
-def test_the_step_raises_celerys_own_class():
+def test_the_step_raises_celerys_own_class_through_a_handler_for_ctrl_c():
+    def train():
+        with suppress(KeyboardInterrupt):
+            time.sleep(60)
+        return "a partial result"
+
     with pytest.raises(SoftTimeLimitExceeded) as caught:
-        limited(time.sleep)(60)
+        limited(train)()
     assert caught.type is SoftTimeLimitExceeded
 
 
