@@ -110,9 +110,11 @@ def build_call(
         call = _build(task, tenant_id, args or (), kwargs or {}, options, publication, chosen_id=chosen_id)
     except StrictModeError:
         raise
+    except SeveralQueuesError as error:
+        error.args = (f"task {task.name}: {error}",)
+        raise
     except InvalidInputError as error:
-        kind = SeveralQueuesError if isinstance(error, SeveralQueuesError) else InvalidInputError
-        raise kind(f"task {task.name}: {error}") from error.__cause__
+        raise InvalidInputError(f"task {task.name}: {error}") from error.__cause__
     if call.unique and active_runs and (options.get("tenant") or current_tenant.get(None)) is None:
         check_thread_tenant(checks_of(task.app), task.name, f"task {task.name} is unique, and is called")
     return call

@@ -14,6 +14,7 @@ from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.effect import MAP, STARMAP
 from outbox_core.engine.model.stored_queues import is_queue_name
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.sending.broker import broker_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -23,6 +24,9 @@ _WILDCARDS = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
 
 class SeveralQueuesError(InvalidInputError):
     """A call's route does not lead to exactly one queue."""
+
+    unbound: tuple[str, str] | None = None
+    """The exchange and the routing key, if they lead to none of the app's queues."""
 
 
 def own_router(app: Any) -> Any:
@@ -129,12 +133,23 @@ def _bound_queue(app: Any, named: Any, options: Mapping[str, Any]) -> Any:
     queues = [queue for queue in known.values() if _is_bound(queue, exchange, key or "")]
     if not queues and exchange == own.name and own.type not in {"direct", "topic"}:  # Only the broker knows its rules.
         return named
-    if len(queues) != 1:
-        raise SeveralQueuesError(
-            f"exchange {exchange!r:.80} routes {key or ''!r:.80} to {len(queues)} of the queues in task_queues, "
-            "but a durable task needs exactly one; bind one queue to that key, or route the call by `queue` alone"
-        )
-    return queues[0]
+    if len(queues) == 1:
+        return queues[0]
+    error = SeveralQueuesError(
+        f"exchange {exchange!r:.80} routes {key or ''!r:.80} to {len(queues)} of the queues in task_queues, "
+        "but a durable task needs exactly one; bind one queue to that key, or route the call by `queue` alone"
+    )
+    error.unbound = None if queues else (exchange, key or "")
+    raise error
+
+
+def is_bound_in_redis(app: Any, exchange: str, key: str) -> bool:
+    """Return whether any app has bound a queue to this key. Redis has a table of bindings, but RabbitMQ shows none."""
+    broker = broker_of(app)
+    if broker is None or broker.driver != "redis":
+        return False
+    table = broker.call(lambda connection, _wait: connection.default_channel.get_table(exchange), verify=True)
+    return any(bound == key or (pattern and re.match(pattern, key)) for bound, pattern, _queue in table)
 
 
 def _is_bound(queue: Any, exchange: str, key: str) -> bool:

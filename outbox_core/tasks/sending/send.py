@@ -50,7 +50,7 @@ from outbox_core.tasks.sending.notices import send_sent_event
 from outbox_core.tasks.sending.postponed import limited_waits, may_postpone, own_queue, store_postponed
 from outbox_core.tasks.sending.producer import BoundedProducer, bounded_producer, with_producer
 from outbox_core.tasks.sending.publishing import Publication
-from outbox_core.tasks.sending.routing import SeveralQueuesError
+from outbox_core.tasks.sending.routing import SeveralQueuesError, is_bound_in_redis
 from outbox_core.tasks.sending.selection import is_selected
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.tags import given_tags, inherited_tags, with_sent_tags
@@ -150,7 +150,8 @@ def send_task(  # noqa: PLR0911 - one for each way to send
     try:
         return _store(task, args, kwargs, {**defaults, **options})
     except SeveralQueuesError as error:
-        if not task.outbox_selected or canvas or any(map(options.get, _NEEDS_STORING)):
+        must_store = not task.outbox_selected or canvas or any(map(options.get, _NEEDS_STORING))
+        if must_store or (error.unbound and not is_bound_in_redis(app, *error.unbound)):  # The broker would drop it.
             raise
         detail = str(error)
     checks_of(app).fail(Check.TASK_STAYS_ORDINARY, name, detail)

@@ -6,10 +6,11 @@ from contextlib import closing
 
 import pytest
 from celery import Celery
-from kombu import Exchange, Queue
+from kombu import Connection, Exchange, Queue
 from kombu.transport import memory
 
 from outbox_core import DurableTask, InvalidInputError
+from outbox_core.dev import EmbeddedRedis
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.harness.apps import installed
@@ -99,6 +100,24 @@ def test_every_way_to_route_a_call_agrees_with_celery(seed):
 def test_a_key_that_no_queue_is_bound_to_is_refused_although_a_queue_is_named():
     given = {**{place: {} for place in PLACES}, "route": {"queue": "us"}, "call": {"routing_key": "asia.export"}}
     assert (queues_in_celery(given, "direct"), stored_queue(given, "direct")) == ([], None)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:.*task-stays-ordinary")
+def test_a_selected_task_is_published_only_if_another_app_has_bound_its_key(tmp_path):
+    with EmbeddedRedis(tmp_path) as redis, Connection(redis.url) as connection:
+        asia = Queue("asia", Exchange("regions", "topic"), "asia.#")(connection.default_channel)
+        asia.declare()
+        app = make_app(broker_url=redis.url, task_routes={"job": {"queue": "us"}})
+
+        @app.task(name="job", shared=False)
+        def job(): ...
+
+        with installed(app, Settings(), durable=["job"]), OutboxTest(app=app, bots={}):
+            with pytest.raises(InvalidInputError, match=r"task job: .* routes 'ue\.export' to 0 of the queues"):
+                job.apply_async(routing_key="ue.export")
+            job.apply_async(routing_key="asia.export")
+        assert asia.purge() == 1
 
 
 @pytest.mark.parametrize(
