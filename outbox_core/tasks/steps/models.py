@@ -16,10 +16,12 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from datetime import datetime
+from enum import Enum
 from functools import lru_cache
 from itertools import product
 from numbers import Number
 from typing import Any
+from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel, TypeAdapter, ValidationError
 from pydantic_core import to_json, to_jsonable_python
@@ -70,8 +72,9 @@ class ResultType:
             problems.insert(0, f"{'.'.join(one for one in changed if isinstance(one, str)) or 'the value'} differs")
         raise InvalidInputError(
             f"step {label!r}: its result would come back changed from its result_type ({problems[0]}). That happens "
-            "to a secret, excluded or private field, to a value that its validator changes again, and to an object "
-            "whose class the type does not determine, such as a subclass, or one of two like models without a Literal"
+            "to a secret, excluded or private field, to a value that its validator changes again, to a time zone that "
+            "is not a ZoneInfo, and to an object whose class the type does not determine, such as a subclass, an enum "
+            "in Any or beside its value's type, or one of two like models without a Literal"
         )
 
     def load(self, label: str, stored: object, notes: Mapping[str, Any]) -> Any:
@@ -150,12 +153,23 @@ def _is_same(loaded: Any, given: Any) -> bool:
     if isinstance(given, BaseModel) or is_dataclass(given):
         origin = getattr(given, "__pydantic_generic_metadata__", {}).get("origin")
         return type(loaded) in {type(given), origin}
-    for kind in (Mapping, set | frozenset, list, tuple, deque):
+    if isinstance(given, Enum):  # One that is also a string or a number equals its value.
+        return loaded is given
+    if isinstance(given, Mapping):
+        keys = {key: key for key in loaded} if isinstance(loaded, Mapping) else None
+        return keys is not None and all(_is_same(keys.get(key, key), key) for key in given)
+    for kind in (set | frozenset, list, tuple, deque):
         if isinstance(given, kind):
             return isinstance(loaded, kind)
     if isinstance(loaded, datetime) and isinstance(given, datetime):  # In a repeated hour, `==` is always false.
-        return loaded.isoformat() == given.isoformat() or loaded == given
+        return (loaded.isoformat() == given.isoformat() or loaded == given) and _zone(loaded) == _zone(given)
     return bool(loaded == given) or (isinstance(given, Number) and repr(loaded) == repr(given))  # NaN
+
+
+def _zone(moment: datetime) -> object:
+    """Return what decides a time's arithmetic: its ZoneInfo's key, or else its offsets in both halves of the year."""
+    key = moment.tzinfo.key if isinstance(moment.tzinfo, ZoneInfo) else None
+    return key or [moment.replace(month=month, day=15).utcoffset() for month in (1, 7)]
 
 
 def _fields_set_changes(loaded: Mapping[_Path, Any], given: Mapping[_Path, Any]) -> list[list[Any]]:

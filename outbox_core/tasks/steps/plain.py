@@ -18,6 +18,7 @@ from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
@@ -36,6 +37,8 @@ _TYPES: dict[str, tuple[type, Callable[[Any], object]]] = {
 """Each stored name's class, and the function that builds it from plain data."""
 _PAIRS = "pairs"
 """The name for a dict with keys other than strings, which is stored as a list of its items."""
+_ZONED = "zoned:"
+"""The start of the name for a datetime with a ZoneInfo. Its `fold` and the zone's key follow."""
 
 
 def is_own(value: object) -> bool:
@@ -58,6 +61,8 @@ def to_plain(value: object, convert_other: Callable[[Any], object] = lambda othe
             part = _content(part)
         elif isinstance(part, Mapping) and not all(isinstance(key, str) for key in part):
             name, part = _PAIRS, [list(pair) for pair in part.items()]
+        elif isinstance(part, datetime) and isinstance(part.tzinfo, ZoneInfo) and part.tzinfo.key:
+            name, part = f"{_ZONED}{part.fold}:{part.tzinfo.key}", to_jsonable_python(part)
         elif name := next((one for one, (kind, _) in _TYPES.items() if isinstance(part, kind)), ""):
             part = list(part) if isinstance(part, _COLLECTIONS) else to_jsonable_python(part)
         if name:
@@ -83,6 +88,9 @@ def from_plain(plain: object, types: Types) -> Any:
         name = names.get(path, "")
         if name.startswith(_OWN):
             return _own(name, part)
+        if name.startswith(_ZONED):
+            _, fold, key = name.split(":", 2)
+            return datetime.fromisoformat(part).replace(fold=int(fold), tzinfo=ZoneInfo(key))
         if name == _PAIRS:
             return dict(part)
         return _TYPES[name][1](part) if name else part

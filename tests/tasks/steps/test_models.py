@@ -8,7 +8,7 @@ from copy import copy
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, StrEnum
 from functools import partial
 from ipaddress import IPv4Address
 from itertools import count
@@ -19,6 +19,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from bson import ObjectId
+from dateutil import tz
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import (
@@ -53,6 +54,10 @@ class Size(Enum):
     LARGE = "large"
 
 
+class Plan(StrEnum):
+    FREE = "free"
+
+
 class Point(NamedTuple):
     x: float
     y: bytes
@@ -84,7 +89,7 @@ SCALARS = [
     (bytes, st.binary(max_size=5)),
     (Decimal, st.decimals(allow_nan=False, allow_infinity=False)),
     (UUID, st.uuids()),
-    (datetime, st.datetimes(timezones=st.sampled_from([None, UTC]))),
+    (datetime, st.datetimes(timezones=st.sampled_from([None, UTC, ZoneInfo("Europe/Berlin")]))),
     (date, st.dates()),
     (time, st.times()),
     (timedelta, st.timedeltas(timedelta(days=-9_999), timedelta(days=9_999))),
@@ -103,6 +108,7 @@ ANYTHING = st.recursive(
 OTHERS = [
     (Any, ANYTHING),
     (Size, st.sampled_from(Size)),
+    (Plan, st.sampled_from(Plan)),
     (IPv4Address, st.ip_addresses(v=4)),
     (HttpUrl, st.just(HttpUrl("https://example.com/a"))),
     (Point, st.builds(Point, st.floats(), st.binary(max_size=3))),
@@ -170,6 +176,8 @@ def described(value):
         return type(value), [described(item) for item in value]
     if isinstance(value, frozenset):
         return {item: described(item) for item in value}
+    if isinstance(value, datetime):
+        value = value.isoformat(), getattr(value.tzinfo, "key", None)
     return "not a number" if isinstance(value, float) and math.isnan(value) else value
 
 
@@ -307,6 +315,12 @@ def test_a_time_in_a_repeated_hour_is_stored(run):
     assert [one.isoformat() for one in run(datetime, moment)[1]] == ["2030-10-27T02:30:00+01:00"] * 2
 
 
+def test_a_time_keeps_its_zone(run):
+    moment = datetime(2030, 3, 30, 9, tzinfo=ZoneInfo("Europe/Berlin"))
+    seen = run(Page[datetime], Page[datetime](item=moment))[1]
+    assert [(one.item + timedelta(days=1)).isoformat() for one in seen] == ["2030-03-31T09:00:00+02:00"] * 2
+
+
 def with_note():
     private = Private()
     private._note = "hunter2"
@@ -319,6 +333,10 @@ def with_note():
         (Change, Special(), "the value"),
         (Change | Twin, Twin(), "the value"),
         (dict[str, Any], {"hunter2": Change()}, "the value"),
+        (list[Any], [Plan.FREE], "the value"),
+        (dict[Any, int], {Plan.FREE: 1}, "the value"),
+        (str | Plan, Plan.FREE, "the value"),
+        (datetime, datetime(2030, 3, 30, tzinfo=tz.gettz("Europe/Berlin")), "the value"),
         (Private, with_note(), "_note"),
         (list[Login], [Login.model_validate({"token": "hunter2"})], "token"),
         (Price, Price(cents=2), "cents"),
