@@ -347,6 +347,9 @@ class SubscriptionStore(Protocol):
         For a shared subscription, this covers all tenants. Claimed deliveries are left alone.
         """
 
+    def free_ordering_keys(self, sub_id: str) -> None:
+        """Take their keys from a removed webhook's deliveries, which would block those of a new one with its id."""
+
     def remove(self, sub_id: str) -> bool:
         """Delete a subscription and return whether it existed."""
 

@@ -294,8 +294,10 @@ def set_enabled(store: Store, runtime: Runtime, tenant: str, sub_id: str, *, ena
 
 def unsubscribe(store: Store, runtime: Runtime, tenant: str, sub_id: str) -> bool:
     """Remove a subscription of a tenant or of all, and return whether it existed."""
-    existed = store_to_change(store, tenant, sub_id).remove(sub_id)
-    end_automatic_pause(store, runtime, tenant, sub_id)  # Even if it is missing: an earlier call may have died here.
+    subscriptions = store_to_change(store, tenant, sub_id)
+    existed = subscriptions.remove(sub_id)
+    subscriptions.free_ordering_keys(sub_id)  # Even if it is missing: an earlier call may have died here.
+    end_automatic_pause(store, runtime, tenant, sub_id)
     return existed
 
 

@@ -36,6 +36,23 @@ def test_a_new_endpoint_with_the_same_id_gets_only_new_events(kit, endpoints, ow
 
 
 @every_owner
+@pytest.mark.parametrize("status", [500, 400], ids=["waiting", "failed"])
+def test_the_ordered_deliveries_of_a_removed_endpoint_do_not_block_the_new_one(kit, endpoints, owner, status):
+    endpoints.answers["old"] = endpoints.answers["other"] = (status, {})
+    kit.outbox.subscribe(owner, "shop", "in-order", vars=endpoints.vars("old"))
+    kit.outbox.subscribe(owner, "other-shop", "in-order", vars=endpoints.vars("other"))
+    publish(kit, 0)
+    publish(kit, 1)
+    kit.outbox.unsubscribe(owner, "shop")
+    kit.outbox.subscribe(owner, "shop", "in-order", vars=endpoints.vars("new"))
+    publish(kit, 2)
+    assert (endpoints.accepted("new"), len(endpoints.requests_to("other"))) == ([2], 1)
+    kit.outbox.find_tasks(tenant="test", subscription="shop", state="failed").change("retry", **OPERATOR)
+    kit.run_to_the_end()
+    assert (endpoints.accepted("new"), len(endpoints.requests_to("old"))) == ([2], 1)
+
+
+@every_owner
 def test_a_backfill_of_a_removed_endpoint_does_not_reach_the_new_one(kit, endpoints, owner):
     publish(kit, 0)
     kit.outbox.subscribe(owner, "shop", "webhook", vars=endpoints.vars("old"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from datetime import timedelta
 from itertools import islice
@@ -100,6 +101,19 @@ def release_deliveries(database: Database[dict[str, Any]], tenant_id: str, sub_i
             writes = filter(None, map(_release, found.batch_size(MAX_COMMAND_ROWS)))
             while page := list(islice(writes, MAX_COMMAND_ROWS)):
                 effects.bulk_write(page, ordered=False)
+
+
+def free_ordering_keys(database: Database[dict[str, Any]], tenant_id: str, sub_id: str) -> None:
+    """Implement `SubscriptionStore.free_ordering_keys`. A webhook's keys begin with its `key_scope`."""
+    query = {
+        "tenant_id": {"$gt": ""} if tenant_id == ALL_TENANTS else tenant_id,
+        "ordering_key": {"$regex": f"^[^|]*#{re.escape(sub_id)}\\|"},
+        "key_held": True,
+        "sub_id": sub_id,
+    }
+    update = {"$set": {"key_changed": True}, "$unset": {"key_held": ""}}
+    with translated():
+        database["trigger_effects"].update_many(query, update, hint="key_held")
 
 
 def _release(delivery: dict[str, Any]) -> UpdateOne | None:

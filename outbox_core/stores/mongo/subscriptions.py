@@ -37,6 +37,7 @@ from outbox_core.stores.codec.events import (
 from outbox_core.stores.mongo.endpoints import (
     advance_deliveries,
     due_deliveries,
+    free_ordering_keys,
     read_pauses_and_hold,
     release_deliveries,
 )
@@ -171,6 +172,9 @@ class MongoSubscriptions:
 
     def release_deliveries(self, sub_id: str) -> None:
         release_deliveries(self._subscriptions.database, self._tenant, sub_id)
+
+    def free_ordering_keys(self, sub_id: str) -> None:
+        free_ordering_keys(self._subscriptions.database, self._tenant, sub_id)
 
     def remove(self, sub_id: str) -> bool:
         with translated():

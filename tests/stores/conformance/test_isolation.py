@@ -515,6 +515,7 @@ ATTACKS: dict[str, Attack] = {
         None,
     ),
     "subscriptions.release_deliveries": (lambda acme, _: acme.subscriptions.release_deliveries("sub"), None),
+    "subscriptions.free_ordering_keys": (lambda acme, _: acme.subscriptions.free_ordering_keys("sub"), None),
     "subscriptions.remove": (lambda acme, _: acme.subscriptions.remove("sub"), False),
     "cards.standing": (lambda acme, _: acme.cards.standing(["c1"]), frozenset()),
     "cards.get": (lambda acme, _: _raises(CardNotFoundError, lambda: acme.cards.get("c1")), True),
