@@ -279,7 +279,8 @@ class EventMethods(TaskMethods):
     def disable_subscription(self, tenant: Id, sub_id: Id) -> bool:
         """Stop giving events to a subscription, and return whether it was enabled.
 
-        Its waiting calls and deliveries are dropped. To keep them, pause it instead. Raises SubscriptionNotFoundError.
+        Its calls and deliveries that become due while it is disabled are dropped. To keep them, pause it instead.
+        Raises SubscriptionNotFoundError.
         """
         return self._set_enabled("disable_subscription", tenant, sub_id, enabled=False)
 

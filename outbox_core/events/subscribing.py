@@ -137,7 +137,8 @@ def subscribe(
         if owner := store.declarations.tenant_using(sub_id):
             raise InvalidInputError(f"tenant {owner} already has a subscription {sub_id!r}; use another id")
         check(subscription)
-    return _insert(store.all_tenants, replace(subscription, created_at=start_time(store, runtime)))
+    now = start_time(store, runtime)
+    return _insert(store.all_tenants, replace(subscription, created_at=now, added_at=now))
 
 
 def _require_shareable(subscription: Subscription, runtime: Runtime, tasks: Tasks) -> None:

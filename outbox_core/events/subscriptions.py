@@ -135,7 +135,7 @@ class Subscription:
 
     `vars` are the subscriber's fixed arguments, and `args_var` names the argument that receives the event. `origin` and
     `created_by` identify the creator. While the subscription or its subscriber is `paused`, calls are stored and wait.
-    `version` is a digest of all fields except `created_at`. A call is due `delay` after its event was stored.
+    `version` is a digest of all fields except the times. A call is due `delay` after its event was stored.
 
     One with the tenant ALL_TENANTS is `declared` or `shared`. `route` is for the workers that lack its task.
 
@@ -157,6 +157,8 @@ class Subscription:
     created_by: str = ""
     horizon: Horizon = field(default_factory=lambda: Horizon(0))
     created_at: datetime | None = None
+    added_at: datetime | None = None
+    """When a shared one was added. Enabling it moves its `created_at`."""
     paused: bool = False
     delay: timedelta = timedelta(0)
     other_matches: tuple[Match, ...] = ()
@@ -232,8 +234,8 @@ def is_for_predecessor(subscription: Subscription, job: Job, recorded_at: dateti
     `recorded_at` is that of its event. A subscription gets an event that is older than itself only from a backfill,
     or after the server's clock has gone back.
     """
-    created_at = subscription.created_at
-    if created_at is None or subscription.declared or subscription.catch_up or created_at > job.now():
+    created_at = subscription.added_at if subscription.for_all_tenants else subscription.created_at
+    if created_at is None or subscription.catch_up or created_at > job.now():
         return False
     stored_at = job.effect.first_created_at or job.effect.created_at
     if job.effect.rank == BACKFILL_RANK:

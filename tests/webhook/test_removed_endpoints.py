@@ -75,6 +75,20 @@ def test_a_disabled_endpoint_gets_only_the_events_after_it_is_enabled(kit, endpo
     assert endpoints.accepted("shop") == [1]
 
 
+@every_owner
+def test_an_endpoint_that_is_enabled_again_gets_the_delivery_that_still_waits(kit, endpoints, owner):
+    outbox = kit.outbox
+    endpoints.answers["old"] = (500, {})
+    outbox.subscribe(owner, "shop", "webhook", vars=endpoints.vars("old"))
+    kit.advance(1)
+    publish(kit, 0)
+    outbox.disable_subscription(owner, "shop")
+    outbox.update_subscription(owner, "shop", vars=endpoints.vars("new"))
+    outbox.enable_subscription(owner, "shop")
+    kit.run_to_the_end()
+    assert endpoints.accepted("new") == [0]
+
+
 def test_a_tenant_cannot_change_a_missing_subscription_or_that_of_all_tenants(kit, endpoints):
     outbox = kit.outbox
     outbox.subscribe("*", "warehouse", "webhook", vars=endpoints.vars("warehouse"))

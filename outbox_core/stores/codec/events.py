@@ -307,6 +307,7 @@ class SubscriptionDocument(StoredDocument):
     from_seq: int = Field(default=0, ge=0)
     holes: list[list[int]] = []
     created_at: Time | None = None
+    added_at: Time | None = None
     delay: float = 0
     other_matches: list[StoredMatch] = []
     catch_up: Text = ""
@@ -335,6 +336,8 @@ def encode_subscription(subscription: Subscription) -> dict[str, Any]:
         "delay": subscription.delay.total_seconds(),
         "route": subscription.route and subscription.route._asdict(),
     }
+    if not subscription.added_at:
+        del document["added_at"]
     if not subscription.paused:
         del document["paused"]
     if not subscription.declared:

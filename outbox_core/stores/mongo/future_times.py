@@ -91,7 +91,7 @@ class MongoFutureTimes:
             case Timed.SUBSCRIPTIONS:
                 # The events since the step precede the new start too. Workers read it again if `rev` changes.
                 rev = {"$cond": ["$rev", {"$add": ["$rev", 1]}, "$$REMOVE"]}
-                fields = {"created_at": NOW, "catch_up": CatchUp.ALL.value, "rev": rev}
+                fields = {"created_at": NOW, "added_at": "$$REMOVE", "catch_up": CatchUp.ALL.value, "rev": rev}
                 return self._set(_SUBSCRIPTIONS, {"tenant_id": ALL_TENANTS, "created_at": future}, fields)
             case Timed.LEASES:
                 return self._correct_leases(now)
