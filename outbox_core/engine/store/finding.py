@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key
@@ -127,11 +128,14 @@ class WorkFinder:
             return {one["_id"]: one.get("terminated_claim") or "" for one in found}
 
     def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[StoredEffect]:
-        """Return up to `limit` pending tasks in these queues that are not due yet."""
+        """Return up to `limit` tasks in these queues that are not due yet, the pending ones before the blocked ones."""
         later = {"$gt": estimated_now(self._database), "$lte": LAST_DATE}
         stored = [queue or None for queue in queues]
-        query = {"queue": {"$in": stored}, "state": _PENDING, "not_before": later, "kind": TASK}
+        query = {"queue": {"$in": stored}, "tenant_id": {"$gt": ""}, "not_before": later, "kind": TASK}
         fields = ["event_id", "bot_id", "queue", "message", "not_before"]
+        cursors = [
+            self._effects.find({**query, "state": state}, fields, hint=index, limit=limit, batch_size=limit + 1)
+            for state, index in ((_PENDING, "queued"), (State.BLOCKED.value, "blocked"))
+        ]
         with translated():
-            found = self._effects.find(query, fields).hint("queued").limit(limit).batch_size(limit + 1)
-            return list(map(StoredEffect, found))
+            return list(map(StoredEffect, islice(chain(*cursors), limit)))

@@ -132,7 +132,7 @@ def _read_scheduled_by_id(outbox: Outbox, queues: Sequence[str], task_ids: Seque
     store = outbox.store
     now = store.maintenance.estimated_now()
     tasks = rows_by_id(store, [task.effect_id for task in store.results.tasks(task_ids)])
-    waiting = [task for task in tasks if task.state == State.PENDING and not (task.waits_for or task.is_revoked)]
+    waiting = [task for task in tasks if task.state in {State.PENDING, State.BLOCKED} and not task.is_revoked]
     return [task for task in waiting if broker_queue(task.queue) in queues and (task.not_before or EPOCH) > now]
 
 
@@ -140,7 +140,7 @@ def _read_scheduled(outbox: Outbox, queues: Sequence[str]) -> Sequence[StoredEff
     finder = outbox.finder
     if finder is None:
         return []
-    stored = [queue for queue in ("", *finder.queues()) if broker_queue(queue) in queues]
+    stored = [queue for queue in {"", *queues, *finder.queues()} if broker_queue(queue) in queues]
     return sorted(finder.scheduled(stored, MAX_SCHEDULED), key=lambda task: task.not_before or EPOCH)
 
 
