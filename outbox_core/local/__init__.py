@@ -33,7 +33,7 @@ from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.kinds import all_kinds
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import register_if_new
-from outbox_core.local_limits import ClosedQueues
+from outbox_core.local.limits import ClosedQueues
 from outbox_core.operations.tasks.sweeping import sweep_tasks
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
