@@ -29,6 +29,7 @@ from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 from outbox_core.common.ids import is_id
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION, Limits, parse_duration
 from outbox_core.common.redaction import safe_repr
+from outbox_core.common.urls import split_scheme
 from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -353,7 +354,7 @@ class Settings(BaseSettings):
         """The database that `mongo_url` names, or else the one in use. It is "" if `mongo_db` was chosen."""
         if "mongo_db" in self.model_fields_set:
             return ""
-        address = self.mongo_url.get_secret_value().partition("://")[2].partition("?")[0]
+        address = split_scheme(self.mongo_url.get_secret_value())[1].partition("?")[0]
         name = address.partition("/")[2]
         return self.mongo_db if name in {"", "admin"} else name
 
@@ -362,7 +363,7 @@ class Settings(BaseSettings):
         """The PostgreSQL schema as "DATABASE.SCHEMA@DIGEST", with a digest of the server's address, or "" if none."""
         if self.postgres_url is None:
             return ""
-        address, _, query = self.postgres_url.get_secret_value().partition("://")[2].partition("?")
+        address, _, query = split_scheme(self.postgres_url.get_secret_value())[1].partition("?")
         host, _, database = address.rpartition("@")[2].partition("/")
         options = dict(parse_qsl(query))
         server = f"{options.get('host', host)}:{options.get('port', '')}".removesuffix(":").removesuffix(":5432")
@@ -451,7 +452,7 @@ def parse_settings(overrides: Mapping[str, str]) -> Settings:
 
 def _password(url: str) -> str:
     """Return the password in a possibly malformed URL, or "" if it has none."""
-    rest = url.partition("://")[2]
+    rest = split_scheme(url)[1]
     authority = re.split(r"[/?#]", rest, maxsplit=1)[0]
     user, at, _ = (authority if "@" in authority else rest).rpartition("@")
     return user.partition(":")[2] if at else ""

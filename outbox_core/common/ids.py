@@ -81,6 +81,11 @@ def is_id(text: object) -> bool:
     return isinstance(text, str) and _ID.fullmatch(text) is not None
 
 
+def encodable(text: str) -> str:
+    """Return `text` with each lone surrogate as its escape, so that it can be stored and printed."""
+    return text.encode(errors="backslashreplace").decode()
+
+
 def is_text(word: str) -> bool:
     """Return whether `word` encodes as UTF-8. Python decodes invalid input bytes to surrogates, which do not."""
     try:

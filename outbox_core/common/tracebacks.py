@@ -8,6 +8,7 @@ from pathlib import PurePath
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import encodable
 from outbox_core.common.limits import MAX_ERROR_CHARS, MAX_TRACEBACK_CHARS
 from outbox_core.common.redaction import redact_text
 
@@ -34,7 +35,7 @@ def stored_traceback(error: BaseException, *, messages: bool = True, hidden: Seq
         frames = traceback.extract_tb(error.__traceback__, limit=-_FRAMES)
         parts = [*(f'  File "{f.filename}", line {f.lineno}, in {f.name}\n' for f in frames), type(error).__name__]
     # Redact before cutting, which could split a secret. Each part is cut so that a long message leaves room for frames.
-    redacted = (redact_text(part.encode("utf-8", "backslashreplace").decode(), hidden) for part in parts)
+    redacted = (redact_text(encodable(part), hidden) for part in parts)
     text = "\n".join(part[:MAX_ERROR_CHARS].rstrip("\n") for part in redacted)
     return text if len(text) <= MAX_TRACEBACK_CHARS else "…" + text[1 - MAX_TRACEBACK_CHARS :]
 
@@ -82,7 +83,7 @@ def place_of(error: BaseException, module: str) -> str:
         if _package(frame) not in _RUNNERS and (_package(frame) == own or not is_library):
             folders = str(frame.f_globals.get("__package__") or "").split(".")
             place = "/".join(filter(None, [*folders, PurePath(file).name]))
-            return f"{place}:{line}".encode(errors="backslashreplace").decode()[-_MAX_PLACE_CHARS:]
+            return encodable(f"{place}:{line}")[-_MAX_PLACE_CHARS:]
     return ""
 
 

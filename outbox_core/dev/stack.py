@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Self
 from urllib.parse import urlsplit
 
 import outbox_core
+from outbox_core.common.urls import split_scheme
 from outbox_core.dev import EmbeddedMongo, EmbeddedPostgres, EmbeddedRedis, EmbeddedServerError, Supervisor
 from outbox_core.dev import celery_programs as programs
 from outbox_core.dev.celery_programs import LONG_STOP, NO_BROKER, PROGRAM_GRACE, Program
@@ -329,7 +330,7 @@ class Stack:
     def _start_programs(self) -> None:
         app = self._app.name if self._app else programs.READY_MADE
         queues = [f"--queues={','.join(self._app.queues)}"] if self._app else []
-        self._add("worker", [*programs.worker(self._workers, app), *queues], None, WORKER_GRACE)
+        self._add("worker", ["--quiet", *programs.worker(self._workers, app), *queues], None, WORKER_GRACE)
         self._programs[-1].on_long_stop = lambda: self._report(
             "waiting for running tasks; send Ctrl-C or SIGTERM again to stop immediately"
         )
@@ -454,6 +455,6 @@ def _unset_advice(variable: str) -> str:
 
 
 def _without_password(url: str) -> str:
-    head, at, tail = url.rpartition("@")
-    scheme, separator, _ = head.partition("://")
-    return f"{scheme}{separator}…@{tail}" if at else url
+    scheme, rest = split_scheme(url)
+    shown = f"{scheme}://" if "@" in rest else ""
+    return f"{shown}…@{url.rpartition('@')[2]}" if "@" in url else url

@@ -14,8 +14,6 @@ if TYPE_CHECKING:
 
 _POLL_S = 0.1
 _PREFIX = re.compile(r"\[\d{4}-\d\d-\d\d (?P<time>\d\d:\d\d:\d\d),\d+: (?P<level>[A-Z]+)/[^\]]*\] ?")
-_BANNER_START = re.compile(r" -{14} \S+ v\d")
-_BANNER = re.compile(r"\s*$|[- ][-* ]{7}|\[tasks\]$|  \. \S+$")
 _NOISE = re.compile(
     r"Connected to \w+://|mingle: |\S+@\S+ ready\.|Events of group \{task\} |outbox ready: |durable tasks: "
     r"|Task (outbox\.\S+|celery\.backend_cleanup)\[\S+\] (received|succeeded)|worker: Warm shutdown"
@@ -36,7 +34,6 @@ class TaskOutput(Heartbeat):
         self._offset = 0
         with contextlib.suppress(OSError):
             self._offset = log.stat().st_size
-        self._in_banner = False
         super().__init__("task-output")
 
     def _beat(self) -> None:
@@ -60,12 +57,9 @@ class TaskOutput(Heartbeat):
         """Return a line with a shorter prefix, or "" to hide it."""
         prefix = _PREFIX.match(line)
         message = line[prefix.end() :] if prefix else line
-        if not prefix:
-            self._in_banner = bool(_BANNER_START.match(line) or (self._in_banner and _BANNER.match(line)))
-        if not message or _NOISE.match(message) or (self._in_banner and not prefix):
+        if not message or _NOISE.match(message):
             return ""
         if not prefix:
             return line
-        self._in_banner = False
         level = "" if prefix["level"] == "INFO" else f"{prefix['level']} "
         return f"{prefix['time']} {level}{message}"

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from tornado.escape import xhtml_escape
 
 from outbox_core.common.ids import effect_label as effect_label  # noqa: PLC0414 - for the templates
+from outbox_core.common.ids import encodable
 from outbox_core.common.redaction import redact, redact_value
 from outbox_core.common.terminal import printable
 from outbox_core.flower.tag_filter import tags_text as tags_text  # noqa: PLC0414 - for the templates
@@ -47,7 +48,7 @@ def as_text(value: bytes) -> str:
 
 def short(value: object, limit: int = 160) -> str:
     """Cut text after redacting it, because a cut secret is not recognized."""
-    text = redact(str(value or "")).encode(errors="backslashreplace").decode()
+    text = encodable(redact(str(value or "")))
     return text if len(text) <= limit else text[: limit - 1] + "…"
 
 

@@ -9,7 +9,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 from zlib import crc32
 
-from outbox_core.common.ids import task_key
+from outbox_core.common.ids import encodable, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.operations.tasks.lookup import rows_by_id
@@ -111,7 +111,7 @@ def _lines(items: Sequence[OutputItem], mask: OutputMask) -> Iterator[str]:
         text = mask.text(replace(own[0], value=_joined([item.value for item in own])))
         with suppress(ValueError):  # The text of a hidden value is not JSON.
             text = json.loads(text)
-        yield text.encode(errors="backslashreplace").decode().removesuffix("\n")
+        yield encodable(text).removesuffix("\n")
 
 
 def _joined(strings: Sequence[str]) -> str:

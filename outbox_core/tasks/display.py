@@ -6,6 +6,7 @@ import json
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.ids import encodable
 from outbox_core.common.redaction import hidden_values, redact, redact_value, without_values
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.states import SUSPEND
@@ -77,7 +78,7 @@ def read_error(stored: object, hidden: Iterable[str]) -> tuple[str, str]:
 
 def one_line(text: str) -> str:
     """Return text as one short line. It is redacted first, because a cut secret is not recognized."""
-    line = " ".join(redact(text).encode(errors="backslashreplace").decode().split())
+    line = " ".join(encodable(redact(text)).split())
     return line if len(line) <= _MAX_LINE_CHARS else line[: _MAX_LINE_CHARS - 1] + "…"
 
 

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from celery.utils.functional import maybe_list
 
+from outbox_core.common.urls import split_scheme
 from outbox_core.engine.model.workers import Service
 from outbox_core.tasks.periodic.stored import digest
 from outbox_core.tasks.sending.routing import default_queue_of
@@ -37,7 +38,7 @@ def _broker_digest(urls: str, namespace: str) -> str:
 
 def address_of(url: str) -> str:
     """Return a server's address and database, without credentials, options or defaults."""
-    scheme, _, rest = url.partition("://")
+    scheme, rest = split_scheme(url)
     location = urlsplit("//" + rest.rpartition("@")[2])
     host = location.netloc.lower().removesuffix(f":{_DEFAULT_PORTS.get(scheme)}")
     database = location.path.strip("/")

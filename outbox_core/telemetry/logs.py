@@ -13,6 +13,7 @@ import logging
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.ids import encodable
 from outbox_core.common.redaction import redact, redact_text, redact_value
 from outbox_core.telemetry.context import log_context
 
@@ -36,7 +37,7 @@ class RedactingFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Format and redact the record."""
         # A lone surrogate in an exception's message would make a log file's handler drop the whole record.
-        return self._redacted(self._formatter.format(record)).encode("utf-8", "backslashreplace").decode()
+        return encodable(self._redacted(self._formatter.format(record)))
 
 
 def formatter_of(log_format: str, plain: logging.Formatter | None = None) -> logging.Formatter:

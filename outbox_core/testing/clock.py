@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 import threading
 from contextlib import ExitStack, contextmanager
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from pydantic_core import core_schema
 
+from outbox_core.common.libraries import release_numbers
 from outbox_core.errors import ConfigurationError
 from outbox_core.stores.memory.clock import MemoryClock
 
@@ -100,6 +100,6 @@ def fake_times_validated() -> Iterator[None]:
 def _has_time_machine() -> bool:
     """Return whether a version that works is installed. Version 2 also stops monotonic time, so the kit would hang."""
     try:
-        return tuple(map(int, re.findall(r"\d+", metadata.version("time-machine")))) >= (3, 6)
+        return release_numbers(metadata.version("time-machine")) >= (3, 6)
     except metadata.PackageNotFoundError:
         return False

@@ -17,7 +17,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 import httpcore
 import httpx
@@ -323,7 +323,7 @@ def _post(
     """Make one request. The connection is kept after a success, and is otherwise closed."""
     connection.timed.deadline = deadline
     url = httpcore.URL(scheme=connection.scheme, host=target.host, port=target.port, target=target.target)
-    all_headers = [("host", target.origin.partition("://")[2]), *headers.items()]  # httpcore omits IPv6's brackets.
+    all_headers = [("host", urlsplit(target.origin).netloc), *headers.items()]  # httpcore omits IPv6's brackets.
     with contextlib.ExitStack() as closing:
         closing.callback(connection.pool.close)
         with connection.pool.stream("POST", url, headers=all_headers, content=body) as response:

@@ -46,15 +46,6 @@ def test_new_and_recreated_folders_are_watched(tmp_path):
 
 
 LOG = """
- -------------- celery@host v5.6.0 (recovery)
---- ***** -----
-- ** ---------- .> app:         shop:0x7f
- -------------- [queues]
-                .> celery           exchange=celery(direct) key=celery
-
-[tasks]
-  . tasks.add
-
 [2026-11-30 15:00:00,001: INFO/MainProcess] mingle: all alone
 [2026-11-30 15:00:00,002: INFO/MainProcess] Task outbox.sweep[1] received
 [2026-11-30 15:00:01,000: INFO/MainProcess] Task tasks.add[2] received

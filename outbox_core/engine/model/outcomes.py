@@ -11,6 +11,7 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 
+from outbox_core.common.ids import encodable
 from outbox_core.common.limits import MAX_ERROR_CHARS, MAX_ERROR_CLASS_CHARS
 from outbox_core.common.redaction import redact_text
 from outbox_core.engine.model import states
@@ -436,7 +437,7 @@ def bounded(text: str) -> str:
 
     Lone surrogates, which file names can contain, are escaped: an unwritable outcome would block its whole batch.
     """
-    text = redact_text(text.encode("utf-8", "backslashreplace").decode("utf-8"))
+    text = redact_text(encodable(text))
     return text if len(text) <= MAX_ERROR_CHARS else text[: MAX_ERROR_CHARS - 1] + "…"
 
 

@@ -21,6 +21,7 @@ from pymongo.uri_parser import parse_uri, split_options
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.system import SystemClock
+from outbox_core.common.urls import split_scheme
 from outbox_core.engine.mongo.errors import NothingListensError, translated
 from outbox_core.engine.mongo.joining import JoiningClient
 from outbox_core.engine.mongo.write_checks import checked_write
@@ -167,7 +168,7 @@ def database_of(client: MongoClient[Any], db_name: str) -> Database[dict[str, An
 def _known_options(url: str) -> dict[str, Any]:
     """Return the URL's options in lower case. Reject what the driver would ignore with a warning."""
     options: dict[str, Any] = {}
-    query = url.partition("://")[2].partition("?")[2]
+    query = split_scheme(url)[1].partition("?")[2]
     for option in filter(None, query.split("&")):
         try:
             with translated():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import as_id
+from outbox_core.common.ids import as_id, encodable
 from outbox_core.common.redaction import redact, redact_value, without_values
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.states import State
@@ -126,4 +126,4 @@ def _result_text(effect: StoredEffect) -> str:
 
 
 def _printable(text: str) -> str:
-    return redact(text).encode(errors="backslashreplace").decode()
+    return encodable(redact(text))

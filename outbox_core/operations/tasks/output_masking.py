@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import task_key
+from outbox_core.common.ids import encodable, task_key
 from outbox_core.common.redaction import redact, redact_value, without_values
 from outbox_core.operations.tasks.lookup import with_all_steps
 from outbox_core.operations.tasks.split_secrets import MaskedText
@@ -75,7 +75,7 @@ class OutputMask:
         if secrets is None:
             return "(hidden)"
         text = without_values(json_text(redact_value(item.value)), secrets)
-        return redact(text).encode(errors="backslashreplace").decode()
+        return encodable(redact(text))
 
     def _secrets_of(self, item: OutputItem) -> list[str] | None:
         key = (item.task_id, item.part)

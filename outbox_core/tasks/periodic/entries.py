@@ -15,7 +15,7 @@ from celery import schedules
 from celery.backends.base import DisabledBackend
 from celery.beat import BeatLazyFunc
 
-from outbox_core.common.ids import as_id, join_key, require_id, task_bot_id
+from outbox_core.common.ids import as_id, encodable, join_key, require_id, task_bot_id
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.effect import DEFAULT_TENANT, NewTask
@@ -46,7 +46,7 @@ def entry_name(app: Any, name: object) -> str:
     task_name, has_arguments, _ = str(name).partition("(")
     if has_arguments and task_name in app.tasks:
         return f"{task_name}-{_digest(name)[:6]}"
-    return redact_text(str(name).encode(errors="backslashreplace").decode()).replace("\0", " ")[:_MAX_NAME_CHARS]
+    return redact_text(encodable(str(name))).replace("\0", " ")[:_MAX_NAME_CHARS]
 
 
 def entry_key(app: Any, name: object) -> str:

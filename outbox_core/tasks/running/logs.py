@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from billiard.process import current_process
 from celery.app import trace
 
-from outbox_core.common.ids import is_built_in
+from outbox_core.common.ids import encodable, is_built_in
 from outbox_core.common.redaction import may_have_secret, redact_text
 from outbox_core.common.user_code import catchable
 from outbox_core.tasks.current import current_attempt
@@ -113,8 +113,7 @@ def _format(line: _Line, hidden: Sequence[str]) -> str:
             if isinstance(error, BaseException):
                 message += f" ({''.join(traceback.format_exception_only(error)).strip()})"
     message = " ".join(redact_text(message, hidden).split())
-    text = f"{time.strftime('%H:%M:%S', time.gmtime(record.created))} {record.levelname} {message}"
-    text = text.encode(errors="backslashreplace").decode()
+    text = encodable(f"{time.strftime('%H:%M:%S', time.gmtime(record.created))} {record.levelname} {message}")
     return text if len(text) <= MAX_LINE_CHARS else text[: MAX_LINE_CHARS - 1] + "…"
 
 
