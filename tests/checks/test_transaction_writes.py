@@ -1,14 +1,15 @@
 """Writes that lack their transaction's session, and writes for a call that a transactional batch then fails."""
 
 from contextlib import ExitStack, nullcontext, suppress
-from importlib.machinery import ModuleSpec
-from types import FunctionType
 
 import pytest
 from pymongo import InsertOne
+from pymongo.errors import AutoReconnect
 
 from outbox_core import Batch, StrictModeError
 from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.errors import TransientError
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest
 from tests.checks.installed import installed
@@ -175,23 +176,20 @@ def test_write_without_session_passes_for_deliberate_writes_and_those_of_the_out
     assert ([one.state for one in results], rows.count_documents({})) == (["SUCCESS"] * 2, 3)
 
 
-@pytest.mark.parametrize(
-    ("module", "state"),
-    [
-        ("outbox_core.engine.keys.store.renamed", "SUCCESS"),
-        ("outbox_core.engine.mongo.renamed", "SUCCESS"),
-        ("outbox_core.stores.renamed", "SUCCESS"),
-        ("outbox_core.tasks.calls_mongo", "FAILURE"),
-        ("outbox_core.store", "FAILURE"),
-        ("shop.store.orders_mongo", "FAILURE"),
-    ],
-)
-def test_a_write_is_the_stores_by_its_package_and_not_by_its_files_name(make_app, rows, module, state):
+def test_write_without_session_fires_after_the_store_has_written_or_failed(make_app, rows):
     app = make_app()
-    write = FunctionType(WRITES["insert_one"].__code__, {"__name__": module, "__spec__": ModuleSpec(module, None)})
-    result = define_writer(app, write).delay()
+
+    @app.task(name="write", bind=True, transactional=True, shared=False)
+    def write(self):
+        self.update_state(state="PROGRESS")
+        with pytest.raises(TransientError), translated():
+            raise AutoReconnect("the connection was lost")
+        self.transaction.database["rows"].insert_one({})
+
+    result = write.delay()
     app.outbox.run_slice("default")
-    assert (result.state, rows.count_documents({})) == (state, int(state == "SUCCESS"))
+    assert "[write-without-session:write]" in str(result.result)
+    assert rows.count_documents({}) == 0
 
 
 def test_write_without_session_passes_for_commands_and_pipelines_that_read_or_are_deliberate(make_app, rows):

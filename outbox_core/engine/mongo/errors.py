@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, cast
 
 from bson.errors import BSONError
@@ -274,10 +275,20 @@ def _brief(error: BaseException) -> str:
     return " ".join(str(error).split())[:300]
 
 
+is_in_store = ContextVar("outbox_is_in_store", default=False)
+"""Whether the driver is being called by the store, which writes beside an application's transaction on purpose."""
+
+
 @contextmanager
 def translated() -> Iterator[None]:
-    """Convert driver exceptions raised in the block to outbox errors."""
+    """Mark the block's commands as the store's, and convert the driver's exceptions to outbox errors.
+
+    The block must not run the application's code or yield to it, because its writes would then go unchecked.
+    """
+    token = is_in_store.set(True)
     try:
         yield
     except DRIVER_ERRORS as error:
         raise as_outbox_error(error) from error
+    finally:
+        is_in_store.reset(token)

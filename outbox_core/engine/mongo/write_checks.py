@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.engine.mongo.internals import Client, before_async_writes
+from outbox_core.engine.mongo.errors import is_in_store
+from outbox_core.engine.mongo.internals import before_async_writes
 from outbox_core.engine.run.batch_writes import note_batch_write
 from outbox_core.engine.run.replaying import refuse_replayed_write
 from outbox_core.engine.run.running import CheckedTransaction, current_transaction
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from outbox_core.common.checks import Checks
 
 _CHANGES_OF_DATA = frozenset({"insert", "update", "delete", "findAndModify", "bulkWrite"})
-_STORE_PACKAGES = frozenset({"mongo", "store", "stores"})
-_HOOKS = frozenset({__name__, Client.__module__, f"{__package__}.joining"})
 
 
 def checked_write(client: object, session: object, operation: str, write: Callable[[], Any]) -> Any:  # noqa: ANN401
@@ -34,7 +32,7 @@ def checked_write(client: object, session: object, operation: str, write: Callab
     own_session = transaction.session
     if own_session is None or own_session.client is not client:
         return write()
-    if session is None and not _is_called_by_store():
+    if session is None and not is_in_store.get():
         _refuse(own_session, transaction.checks)
     result = write()
     if session is own_session and _has_changed_data(operation, result):
@@ -80,22 +78,6 @@ def raise_refused_write(session: object) -> None:
     """Raise the error with which a write was refused during a session's transaction, if one was."""
     if error := getattr(session, "outbox_refused_write", None):
         raise error
-
-
-def _is_called_by_store() -> bool:
-    """Return whether the caller is in a package of the store, which writes beside a transaction on purpose.
-
-    `make lint` checks which packages may import the driver, and the engine's floors. The stack is read only for a write
-    that lacks its session, so other commands cost nothing. Frames of other libraries are skipped, as tracers add some.
-    """
-    frame = inspect.currentframe()
-    while frame is not None:
-        module = frame.f_globals.get("__name__", "")
-        if module.startswith("outbox_core.") and module not in _HOOKS:
-            packages = frame.f_globals["__spec__"].parent.split(".")
-            return not _STORE_PACKAGES.isdisjoint(packages)
-        frame = frame.f_back
-    return False
 
 
 def _has_changed_data(operation: str, result: object) -> bool:

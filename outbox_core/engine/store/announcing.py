@@ -17,7 +17,7 @@ from outbox_core.engine.keys.staged import EVENTS_KEY, StagedKey
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import queue_prefixes
-from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.errors import DRIVER_ERRORS, as_outbox_error
 from outbox_core.engine.mongo.internals import has_buffered_change
 from outbox_core.engine.store.polling import in_queues
 from outbox_core.engine.workflows.store.steps_codec import WOKEN
@@ -105,18 +105,18 @@ class Announcing:
 
     def _watch(self, watched: Watched, pipeline: list[dict[str, Any]]) -> Generator[Sequence[Inserted]]:
         collection = self._database[watched.value]
-        with (
-            translated(),
-            collection.watch(pipeline, max_await_time_ms=self._await_ms, batch_size=_STREAM_BATCH) as stream,
-        ):
-            yield []
-            while stream.alive:
-                changes = []
-                while (change := stream.try_next()) is not None:
-                    changes.append(change)
-                    if not has_buffered_change(stream):
-                        break
-                yield [one for one in map(_inserted, changes) if is_id(one.tenant_id)]
+        try:
+            with collection.watch(pipeline, max_await_time_ms=self._await_ms, batch_size=_STREAM_BATCH) as stream:
+                yield []
+                while stream.alive:
+                    changes = []
+                    while (change := stream.try_next()) is not None:
+                        changes.append(change)
+                        if not has_buffered_change(stream):
+                            break
+                    yield [one for one in map(_inserted, changes) if is_id(one.tenant_id)]
+        except DRIVER_ERRORS as error:  # A generator must not yield inside `translated`.
+            raise as_outbox_error(error) from error
 
 
 def _woken_in(queues: Collection[str]) -> re.Pattern[str]:

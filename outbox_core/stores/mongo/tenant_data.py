@@ -132,15 +132,16 @@ class MongoTenantData:
         """Delete the tenant's documents in a collection, and yield the size of each page."""
         collection = self._database[name]
         query = self._filters[name]
-        with (
-            translated(),
-            pymongo.timeout(SCAN_S),
-            collection.find(query, ["event_id", "related"], batch_size=_PAGE) as found,
-        ):
-            while page := list(islice(found, _PAGE)):
-                if name in {EFFECTS, CHORDS}:
-                    self._delete_by_task_id(page)
-                yield collection.delete_many({**query, "_id": {"$in": [one["_id"] for one in page]}}).deleted_count
+        with collection.find(query, ["event_id", "related"], batch_size=_PAGE) as found:
+            while True:
+                with translated(), pymongo.timeout(SCAN_S):
+                    page = list(islice(found, _PAGE))
+                    if not page:
+                        return
+                    if name in {EFFECTS, CHORDS}:
+                        self._delete_by_task_id(page)
+                    deleted = collection.delete_many({**query, "_id": {"$in": [one["_id"] for one in page]}})
+                yield deleted.deleted_count
 
     def _delete_by_task_id(self, page: Sequence[Mapping[str, Any]]) -> None:
         """Delete the results and revocations that have no tenant, unless another tenant has a task with their id."""
