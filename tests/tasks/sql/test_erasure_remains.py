@@ -196,7 +196,9 @@ def test_the_calls_and_events_of_batches_are_found_after_the_batches_have_expire
 def test_results_wait_for_a_worker_and_outlast_their_tenant(app):
     result = app.task(name="echo", shared=False)(returns).delay(ERASED)
     app.outbox.run_slice("default")
-    app.outbox.store.workers.record(worker_report("shop", tasks=["echo"], backends=app.outbox.tasks.backends))
+    app.outbox.store.workers.record(
+        worker_report("shop", tasks=["echo"], backends=app.outbox.tasks.backends, stopped=True)
+    )
     with closing(Outbox.from_settings(app.outbox.settings)) as without_app:
         erasure = TenantErasure(without_app, "default")
         list(erasure.erase(said()))
