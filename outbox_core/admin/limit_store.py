@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.limits.charges import Charges
@@ -80,6 +80,3 @@ class LimitAdmin(Protocol):
 
     def charges(self, queues: Collection[str], tenant_id: str, limit_key: str) -> Charges:
         """Return the charges of one pending or running call that `use` selects, or () if there is none."""
-
-    def marked_calls(self, is_marked: Callable[[str], bool]) -> Iterator[Mapping[str, Sequence[str]]]:
-        """Yield pages of the ids of the unfinished and failed calls in the stored queues that have a mark, by queue."""

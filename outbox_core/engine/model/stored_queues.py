@@ -4,10 +4,9 @@ A stored queue is the queue in an effect's document. An application's queue is d
 does not read a backlog that cannot start.
 
 - `QUEUE` is shared by all work that needs none of the others. An empty name means the default queue.
-- `QUEUE#large:` has large calls, which the workers of earlier releases do not consume.
+- `QUEUE#large:` has large calls.
 
-The calls whose steps are in pages have `QUEUE#has-pages:` in place of `QUEUE`. Release 0.7.0 would repeat those steps.
-It takes that name for another application's queue, so it keeps the mark and claims nothing from it.
+The calls whose steps are in pages have `QUEUE#has-pages:` in place of `QUEUE`.
 
 Each name can have one of these suffixes, which makes it a separate queue:
 
@@ -20,10 +19,9 @@ Each name can have one of these suffixes, which makes it a separate queue:
 
 The separate queue of a task can have three more marks, directly after `QUEUE`:
 
-- `#keyed:` has the calls that have several limits, a key or a cost. Release 0.6.0 cannot enforce these, and does not
-  claim from it.
+- `#keyed:` has the calls that have several limits, a key or a cost.
 - `#entry:`, before that, has the calls that wait for a permit of a limit with `until="finished"`; see
-  `engine/limits/lasting.py`. Release 0.7.0 does not claim from it.
+  `engine/limits/lasting.py`.
 - `#parked:`, which comes first, has the calls that wait in the line of a full key; see `engine/limits/lines.py`.
 """
 
@@ -73,11 +71,6 @@ def paged_queue(queue: str) -> str:
     return queue if is_paged(queue) else _marked(queue, _PAGED)
 
 
-def unpaged_queue(queue: str) -> str:
-    """Return the form of a stored queue that release 0.7.0 claims from."""
-    return queue.replace(_PAGED, "", 1)
-
-
 def parked_queue(queue: str) -> str:
     """Return the stored queue in which the calls of a separate queue are parked."""
     return _marked(unparked_queue(queue), PARKED)
@@ -114,7 +107,7 @@ def is_keyed(queue: str) -> bool:
 
 
 def unkeyed_queue(queue: str) -> str:
-    """Return the form of a stored queue that release 0.6.0 claims from."""
+    """Return a stored queue without the marks `#parked:`, `#entry:` and `#keyed:`."""
     return unparked_queue(queue).replace(ENTRY, "", 1).replace(_KEYED, "", 1)
 
 

@@ -359,9 +359,6 @@ class EffectStore(EffectWriter, Protocol):
     def record_page(self, claim: Claim, moved: Collection[int], ranges: Ranges) -> None:
         """Replace the steps at these positions by their `ranges` in a stored page. Raises as `record_step`."""
 
-    def unpage(self, task: Caller, steps: Mapping[int, StoredStep]) -> bool:
-        """Store all of a task's steps in its document, for release 0.7.0. Returns False if it has changed meanwhile."""
-
     def record_progress(self, claim: Claim, text: str) -> None:
         """Write the progress of the claim's only task. Raises as `record_step`."""
 

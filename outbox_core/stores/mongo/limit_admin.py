@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateMany
@@ -12,17 +10,16 @@ from pymongo import UpdateMany
 from outbox_core.admin.limit_store import CallSample, SampledCall
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
-from outbox_core.common.scanning import note_scanned
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
 from outbox_core.engine.limits.limiters import MAX_COUNTED, Limiter, QueueUse
 from outbox_core.engine.limits.quotas import SHARED, limit_of
 from outbox_core.engine.limits.store.limiters_codec import IDLE_AT, LIMITERS, OPERATED, decode_override, starts_since
 from outbox_core.engine.limits.store.lines_mongo import waking
-from outbox_core.engine.model.states import LIVE, UNFINISHED, State
+from outbox_core.engine.model.states import LIVE, State
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
-from outbox_core.engine.mongo.indexes import BY_ID, LIVE_STATES, STATE_INDEX
+from outbox_core.engine.mongo.indexes import BY_ID, LIVE_STATES
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW
@@ -30,7 +27,7 @@ from outbox_core.stores.mongo.lasting_permits import in_progress
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
     from datetime import datetime
     from typing import TypeVar
 
@@ -51,7 +48,6 @@ _SAMPLED_FIRST = 1_000
 _STRETCHES = 20
 _SAMPLED_PER_STRETCH = 50
 _SAMPLED_FIELDS = ["tenant_id", "not_before", CHARGES]
-_MOVED_PER_WRITE = 1_000
 _STARTS_FIELDS = ["minute", "starts", "earlier_starts"]
 
 
@@ -192,18 +188,6 @@ class MongoLimitAdmin:
                 return read_charges(found)
         return ()
 
-    def marked_calls(self, is_marked: Callable[[str], bool]) -> Iterator[Mapping[str, Sequence[str]]]:
-        marked = list(filter(is_marked, self.queues()))
-        for state in (*UNFINISHED, State.FAILED):
-            query = {"state": state.value, **({"queue": {"$in": marked}} if state in LIVE else {})}
-            index = "queued" if state in LIVE else STATE_INDEX[state]
-            with translated():
-                cursor = iter(self._effects.find(query, ["queue"], hint=index, batch_size=_MOVED_PER_WRITE))
-                while rows := list(islice(cursor, _MOVED_PER_WRITE)):
-                    note_scanned(len(rows), "tasks")
-                    if page := _marked_by_queue(rows, is_marked):
-                        yield page
-
 
 def _limiter_key(document: Mapping[str, Any]) -> str:
     return str(document["_id"]).removeprefix(OPERATED)
@@ -238,11 +222,3 @@ def _of_key(read: Callable[[Document, str], _T], query: Document, limit_key: str
             return read(query, "keyed")
     with translated():
         return read(query, "queued" if "tenant_id" in query else "due")
-
-
-def _marked_by_queue(rows: Sequence[Document], is_marked: Callable[[str], bool]) -> dict[str, list[str]]:
-    by_queue = defaultdict(list)
-    for row in rows:
-        if is_marked(stored_text(row, "queue")):
-            by_queue[row["queue"]].append(row["_id"])
-    return by_queue

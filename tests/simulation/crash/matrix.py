@@ -83,7 +83,7 @@ READS = frozenset(
         "lines.missing",
         *(f"limit_admin.{name}" for name in ("controlled", "overrides_below", "held_below", "indebted", "limiters")),
         *(f"limit_admin.{name}" for name in ("key_texts", "starts", "starts_below", "sample", "use", "charges")),
-        *("limit_admin.marked_calls", "limit_admin.queues", "limit_admin.with_permits", "limit_admin.in_progress"),
+        *("limit_admin.queues", "limit_admin.with_permits", "limit_admin.in_progress"),
         "effects.ordered_launches",
         "maintenance.tenants_without",
         "schedules.find",

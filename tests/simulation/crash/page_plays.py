@@ -13,7 +13,6 @@ from outbox_core.engine.model.stored_queues import is_paged, paged_queue
 from outbox_core.engine.workflows.store.pages import is_page
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.data import DataChanger, Retention
-from outbox_core.operations.tasks.unpaging import unpage
 from tests.simulation.crash.plays import CLAIM, shared_claims
 from tests.simulation.crash.step_plays import (
     _actor,
@@ -103,14 +102,6 @@ def _recover(scene, actor):
     _run_paged(scene, actor)
     _pass_time(scene)
     _unblock(scene, actor)
-
-
-def _unpage(scene, actor):
-    report = unpage(actor.faulty, actor.runtime)
-    row = _row(scene)
-    if report.failed or (row["state"] != "done" and (_listed_pages(row) or is_paged(row.get("queue") or ""))):
-        scene.task_runs.append(("broken", "release 0.7.0 cannot run the task"))
-    _require_sound_pages(scene)
 
 
 def _retry_from_c(scene, actor):
@@ -203,7 +194,6 @@ def _page_play(name, prepare, check, act=_run, **more):
 
 _SENT = {"sent_again": True, "must_be_sent": True}
 _REMOVED = {**_SENT, "promise": "T25"}
-_SLEEPING = _with_pages(_stored(sleeps_between_pages, _run))
 _RESUMED = _with_pages(_stored(sleeps_between_pages, _run, _lapse))
 _FAILED = _with_pages(_stored(fails_after_pages, _run))
 _OLD = _with_pages(_stored(sleeps_between_pages, _run, _lapse, _run_paged, _age))
@@ -218,7 +208,6 @@ OF_PAGES = (
     _page_play("page of a resumed task", _RESUMED, _finishes_with_pages("fgh"), _run_paged, claims=CLAIM),
     _page_play("changed arguments in a page", _CHANGED, _change_is_found, _run_paged),
     _page_play("undo beside a page", _stored(undoes_an_early_step), _undo_has_the_result),
-    _page_play("pages before a rollback", _SLEEPING, _finishes_with_pages("fgh"), _unpage, **_SENT),
     _page_play("retry from a step in a page", _FAILED, _finishes(*"cdefg"), _retry_from_c, **_SENT),
     _page_play("erasing pages", _FAILED, _no_page_remains, _erase, **_REMOVED),
     _page_play("retention of pages", _OLD, _no_page_remains, _end_retention, recover=_run_paged, **_REMOVED),

@@ -331,7 +331,6 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_page(v.claim, [1], ())),
         True,
     ),
-    "effects.unpage": (lambda acme, v: acme.effects.unpage(v.harness.other.effects.caller("t"), {0: _STEP}), False),
     "effects.record_progress": (
         lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_progress(v.claim, "1")),
         True,

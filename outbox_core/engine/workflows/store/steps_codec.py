@@ -12,7 +12,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.chunks import chunk_ids
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import large_queue, paged_queue, unlimited_queue, unpaged_queue
+from outbox_core.engine.model.stored_queues import large_queue, paged_queue, unlimited_queue
 from outbox_core.engine.mongo.decoding import with_chunks
 from outbox_core.engine.workflows.paths import read_open_wait
 from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Workflow, wait_target
@@ -35,10 +35,7 @@ CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "d
 
 PAGED_FIELD = "consume_marked"
 PAGED: Final = "has pages"
-"""The value of that field in a task with pages. Release 0.7.0 expects a boolean, which only a launch uses.
-
-Its workers therefore fail the task without running it, even after its `outbox tasks move` has removed the queue's mark.
-"""
+"""The value of that field in a task with pages. In a launch, the field is a boolean."""
 
 WOKEN = "woken"
 """The field that changes when a signal or a call's result makes a task due.
@@ -100,18 +97,11 @@ def failed_steps_fields(failed: FailedSteps) -> dict[str, Any]:
 
 
 def page_update(moved: Iterable[int], ranges: Ranges, queue: str) -> list[dict[str, Any]]:
-    """Return the update that replaces steps by their ranges in a page, and hides the task from release 0.7.0."""
+    """Return the update that replaces steps by their ranges in a page, and marks the task's queue."""
     fields: dict[str, Any] = {f"steps.{position}": "$$REMOVE" for position in moved}
     revoked_queue = {"$literal": paged_queue(unlimited_queue(queue))}
     fields["queue"] = {"$cond": ["$revoked", revoked_queue, {"$literal": paged_queue(queue)}]}
     return [{"$set": fields | _range_fields(ranges) | {PAGED_FIELD: PAGED}}]
-
-
-def unpaged_update(steps: Mapping[int, StoredStep], queue: str) -> dict[str, Any]:
-    """Return the update that stores all steps in a task's document, so that release 0.7.0 can run it."""
-    documents = {str(position): step_document(replace(step, pages=())) for position, step in steps.items()}
-    fields = {"queue": unpaged_queue(queue) or None, PAGED_FIELD: False}
-    return {"$set": {**fields, "steps": documents} if documents else fields}
 
 
 def _range_fields(ranges: Ranges) -> dict[str, Any]:

@@ -35,7 +35,6 @@ from outbox_core.engine.workflows.store.steps_codec import (
     page_update,
     signal_receipt_key,
     step_update,
-    unpaged_update,
 )
 from outbox_core.errors import ClaimLostError, InvalidInputError
 
@@ -73,11 +72,6 @@ class StepWrites(EffectCollections):
 
     def record_page(self, claim: Claim, moved: Collection[int], ranges: Ranges) -> None:
         self._write_in_run(claim, page_update(moved, ranges, claim.effects[0].queue))
-
-    def unpage(self, task: Caller, steps: Mapping[int, StoredStep]) -> bool:
-        unchanged = {"queue": task.queue, "claim_id": task.claim_id, "received": task.workflow.received or None}
-        query = {**self._task(task.task_id), **unchanged, "state": task.state}
-        return self._update(query, unpaged_update(steps, task.queue))
 
     def record_progress(self, claim: Claim, text: str) -> None:
         self._write_in_run(claim, {"$set": {"progress": text}})
