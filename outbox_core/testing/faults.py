@@ -104,7 +104,7 @@ class _DisturbedSteps(StepLog):
     def lose_worker(self, _step: StoredStep) -> NoReturn:
         """End the run. The next one starts at once, with nothing but the stored steps."""
         _refund_start(self.task, self.run)
-        self.gate.leave_worker()
+        self.gate.requeue()
 
     def can_be_cancelled(self, _step: StoredStep) -> bool:
         """Return whether the task works for a call that has not been stopped, and is not an undo."""
@@ -129,7 +129,7 @@ class _DisturbedSteps(StepLog):
         """Also end the run, as if its last write had found the revocation."""
         self.writer.flush()
         self.cancel(step)
-        self.gate.leave_worker()
+        self.gate.requeue()
 
     def _outermost_call(self) -> StoredEffect:
         """Return the call that waits for this task, directly or through others, or else the task's own call."""

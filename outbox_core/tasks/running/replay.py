@@ -82,7 +82,7 @@ class _ReplayedSteps(StepLog):
         self._only_sends = self.sent.only_sends(key)
         if self.table.path.is_expected(*key):
             self.gate.lock.notify_all()
-            self.gate.leave_worker()
+            self.gate.requeue()
 
     def before_work(self) -> None:
         """End the replay at a step that may precede the wait, because its function must not run."""

@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 
 
 class EagerLog:
-    """Runs each step in place, with the methods of `StepLog`. Nothing is stored, resumed, retried or undone."""
+    """Runs each step in place. Nothing is stored, resumed, retried or undone.
+
+    It has the methods of `StepLog` that `step.run` needs. The other kinds of steps test for this class.
+    """
 
     def __init__(self, task: Any, identity: str) -> None:
         self.task = task

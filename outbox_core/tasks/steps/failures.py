@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class StepFailures:
-    """A failure counts as caught when another step follows it. Only then is it stored, and raised in later runs."""
+    """A failure counts as caught when another step follows it. It is then stored, and raised in later runs."""
 
     def __init__(self, task: Any, gate: RunGate, table: StepTable, now: Callable[[], datetime]) -> None:
         self._task = task
@@ -32,7 +32,7 @@ class StepFailures:
         self.raised: list[StoredStep] = []
         """The failed steps that no step has followed."""
         self.caught: list[StoredStep] = []
-        """The failed steps that a step has followed, until they are stored."""
+        """The failed steps that the next flush stores as caught."""
         self.order = StepsAfterErrors(self.errors)
         self._handlers: dict[StepKey, list[StepKey]] = defaultdict(list)
         """The steps that have begun while the task was handling each step's failure."""
@@ -58,6 +58,11 @@ class StepFailures:
         """Note that a step begins, so that the task has caught the failures so far."""
         self.caught += self.raised
         self.raised.clear()
+
+    def keep(self, steps: list[StoredStep]) -> None:
+        """Treat failures as caught although no step has followed them, so that the next run gets them again."""
+        self.caught += steps
+        self.raised = [step for step in self.raised if step not in self.caught]
 
     def note_handler(self, step: StoredStep, handled: BaseException) -> None:
         """Note that a step has begun while the task is handling an exception."""

@@ -38,7 +38,7 @@ class RunGate:
         self._now = now
         self._received = received
         self.lock = threading.Condition()
-        """Protects every part of the step log, because steps can overlap. It is not held during a write."""
+        """Protects the state that overlapping steps share, except in `SentCalls`. It is not held during a write."""
         self.in_progress: list[StepKind | None] = []
         """The kind of each step that has not ended, and None for each thread that still works for one."""
         self.unawaited: dict[object, tuple[str, ref[Any]]] = {}
@@ -108,7 +108,12 @@ class RunGate:
         self.stopped = self.stopped or outcome
         raise Suspension
 
-    def leave_worker(self) -> NoReturn:
+    def hold(self, outcome: Suspended, change: PathChange) -> NoReturn:
+        """End a run that has left its path."""
+        self.held = change
+        self.stop(outcome)
+
+    def requeue(self) -> NoReturn:
         """End the run, and make the task due at once. The next claim continues it, or drops it if it was revoked."""
         self.stop(Suspended(Wait("", self._now(), self._received)))
 

@@ -210,7 +210,7 @@ class StepLog:
             self.sent.note_passed(step.label)
             table.path.note_ended(step)
             if step.kind in WAITS:
-                table.path.note_passed()
+                table.path.note_wait_ended()
             if step.key in table.steps and not table.steps[step.key].error:
                 table.path.note_finished(table.positions.get(step.key, -1), table.numbers.branch(with_others=False))
             if step.error:
@@ -231,7 +231,7 @@ class StepLog:
         self.table.require_results_fit()
         self.writer.flush()
         if self._is_leaving():
-            self.gate.leave_worker()
+            self.gate.requeue()
         if self.writer.progress:
             self.writer.store_progress()
 

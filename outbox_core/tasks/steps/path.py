@@ -182,7 +182,7 @@ class RunPath:
         if self._waiting is not None and not self._waiting[1].is_body:
             self._has_other_branches = True
 
-    def note_passed(self) -> None:
+    def note_wait_ended(self) -> None:
         """Note that the wait in progress has ended."""
         self._waiting = None
 

@@ -173,10 +173,10 @@ class PathChecks:
         self._leave_to_patched_worker()
         if not self._holds_changes:
             return
-        outcome, gate.held = self._path.held(wait, place, self._run.now(), check)
-        if not gate.held.forgotten_patches:
+        outcome, change = self._path.held(wait, place, self._run.now(), check)
+        if not change.forgotten_patches:
             self._report_departure(check, place, wait.label)
-        gate.stop(outcome)
+        gate.hold(outcome, change)
 
     def _leave_to_patched_worker(self) -> None:
         """During a rolling deploy, code without a patch would take a call that is on its new path along the old one."""
@@ -189,8 +189,7 @@ class PathChecks:
         with suppress(AccessDeniedError):
             workers = retry_transient(run.runtime.clock, math.inf, self._task.app.outbox.store.workers.all)
             if any(one.worker_id == worker_id and one.alive and one.consumes(queue) for one in workers):
-                outcome, self._gate.held = self._path.held(wait, "", run.now())
-                self._gate.stop(outcome)
+                self._gate.hold(*self._path.held(wait, "", run.now()))
 
     def _report_departure(self, check: Check, place: str, wait: str) -> None:
         """Every held call is also counted as a changed workflow, which is how operators' tools find its task."""

@@ -149,7 +149,7 @@ class Retries:
             if self._gate.stopped is None or (self.is_own_retry and own is None):
                 self._hidden_error = error
                 self.is_own_retry = own is not None
-            self._gate.leave_worker()
+            self._gate.requeue()
 
     def note_timeout(self) -> None:
         """Fail the steps that a timeout of asyncio has cancelled, so that later runs take the same handler.
@@ -186,7 +186,7 @@ class Retries:
         if gate.lost is not None:
             return None
         self._retries_step = True
-        gate.stopped = None
+        gate.stopped = None  # The retry is the outcome now. The gate stays closed.
         return error
 
     @property
@@ -233,9 +233,7 @@ class Retries:
             self._store_errors(kept)
 
     def _store_errors(self, steps: list[StoredStep]) -> None:
-        failures = self._failures
-        failures.caught += steps
-        failures.raised = [step for step in failures.raised if step not in failures.caught]
+        self._failures.keep(steps)
         with suppress(Suspension):
             self._writer.flush()
 

@@ -16,9 +16,10 @@ from outbox_core.tasks.steps.outcomes import decode_result
 from outbox_core.tasks.steps.values import encode_result
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
     from datetime import datetime
 
+    from outbox_core.engine.workflows.pages import Ranges
     from outbox_core.engine.workflows.steps import StepKey, Workflow
     from outbox_core.tasks.steps.arguments import Arguments
     from outbox_core.tasks.steps.gate import RunGate
@@ -151,9 +152,11 @@ class StepTable:
             self.steps[step.key] = self.in_document[self.position_of(step)] = step
         self.set_aside.pop(step.key, None)
 
-    def note_moved(self, position: int) -> None:
-        """Note that the step at a position has been moved to a page."""
-        size = self.in_document.pop(position).size
+    def note_moved(self, positions: Iterable[int], ranges: Ranges) -> None:
+        """Note that the steps at these positions are in a page, and which other steps now list them."""
+        for position, own in ranges:
+            self.in_document[position] = replace(self.in_document[position], pages=own)
+        size = sum(self.in_document.pop(position).size for position in positions)
         self.size -= size
         self._paged_size += size
 

@@ -97,7 +97,7 @@ def transacting(log: StepLog | EagerLog, step: StoredStep) -> Iterator[tuple[Ten
         try:
             yield run.store, run.runtime
         except RevokedError:
-            log.gate.leave_worker()
+            log.gate.requeue()
         except ClaimLostError as error:
             log.gate.lose(error)
         except TransientError as error:  # It may have committed. The next claim reads whether it did.

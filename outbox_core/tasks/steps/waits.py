@@ -1,4 +1,7 @@
-"""`step.sleep` and `step.wait_for`. A wait is stored when it begins, and the task is suspended until it can end."""
+"""`step.sleep` and `step.wait_for`. Each is stored when it begins, and suspends the task until it can end.
+
+`step.call` also waits; see `calling.py`.
+"""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ class StepWriter:
         try:
             return retry_transient(self._run.runtime.clock, math.inf, call, retry_denied=True)
         except RevokedError:
-            self._gate.leave_worker()
+            self._gate.requeue()
         except ClaimLostError as error:
             self._gate.lose(error)
 
@@ -181,10 +181,7 @@ class StepWriter:
             self.store_chunks([page], _FIRST_CHECK)
             self.patiently(partial(run.store.effects.record_page, run.claim, steps, ranges))
             with self._gate.lock:
-                for position, own in ranges:
-                    in_document[position] = replace(in_document[position], pages=own)
-                for position in steps:
-                    self._table.note_moved(position)
+                self._table.note_moved(steps, ranges)
 
     # What is stored beside the steps
 

@@ -176,9 +176,8 @@ class Run:
         return bool(self.ledger.count("healed"))
 
     async def body(self):
-        is_0_7 = not hasattr(self.step, "using")
         queue = self.node.get("options", {}).get("queue")
-        self.note("run", task_id=self.task_id, retries=self.task.request.retries, queue=queue, is_0_7=is_0_7)
+        self.note("run", task_id=self.task_id, retries=self.task.request.retries, queue=queue)
         self.note_time(after=None)
         self.read_progress(in_step=False)
         self.set_progress(self.node["name"])

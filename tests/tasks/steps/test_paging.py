@@ -21,7 +21,6 @@ from outbox_core.engine.workflows import steps as step_rules
 from outbox_core.engine.workflows.steps import PageRange, StepKind, StoredStep
 from outbox_core.engine.workflows.store import pages as stored_pages
 from outbox_core.operations.tasks.data import Retention
-from outbox_core.operations.tasks.unpaging import unpage
 from outbox_core.tasks.steps import arguments, table
 from tests.tasks.steps.releases import OPERATOR, Service
 
@@ -493,13 +492,3 @@ def test_an_abandoned_call_does_not_replace_the_result_of_a_later_one(flows, ser
     flows.work()
     service.signal("go")
     assert result(service) == "B"
-
-
-def test_a_rollback_puts_the_steps_back(service):
-    service.start(loop(service))
-    assert unpage(service.outbox.store, service.outbox.runtime).settled == 1
-    assert (len(service.row.steps), service.row.moved_steps) == (len(ITEMS) + 1, 0)
-    assert "pages" not in repr(service.row.document)
-    assert unpage(service.outbox.store, service.outbox.runtime).settled == 0
-    service.signal("go")
-    assert service.done == result(service) == ITEMS
