@@ -4,6 +4,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import TimeLimitExceeded
 
+from outbox_core import StrictModeError
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T24")
@@ -60,16 +61,17 @@ def test_messages_obey_a_hold_and_keep_their_order(shop, pool, protocol):
     wait_until(outbox.workers)
     outbox.hold_limit("erp", "1h", **OPERATOR)
     declaring.stop()
-    worker = shop.worker("-P", pool)  # A new worker reads the hold before its first claim.
+    shop.worker("-P", pool)  # A new worker reads the hold before its first claim.
     with Celery(broker=shop.redis.url, set_as_current=False) as sender:
         sender.conf.task_protocol = protocol
         sent = [sender.send_task("tasks.sync", (number,), headers={"schema": "acme"}) for number in (*range(20), -1)]
         wait_until(lambda: all(map(shop.row, sent)))
         assert noted(shop, "sync") == []
         outbox.release_limit("erp", **OPERATOR)
-        assert [shop.app.AsyncResult(one.id).get(30) for one in sent] == [*range(20), -1]
-        assert [one for one in noted(shop, "sync") if one[0] >= 0] == [[number, "acme"] for number in range(20)]
-        assert "its key function raised ZeroDivisionError" in worker.log.read_text()
+        assert [shop.app.AsyncResult(one.id).get(30) for one in sent[:-1]] == list(range(20))
+        with pytest.raises(StrictModeError, match="its key function raised ZeroDivisionError"):
+            shop.app.AsyncResult(sent[-1].id).get(30)
+        assert noted(shop, "sync") == [[number, "acme"] for number in range(20)]
 
 
 def test_a_batch_ends_when_all_its_calls_are_terminated_and_a_thread_at_its_hard_limit(shop):
