@@ -45,6 +45,30 @@ if TYPE_CHECKING:
 
     from tests.harness.base import Harness
 
+# Without this, pytest shows the values of a failed assertion only in test files and conftest.py.
+pytest.register_assert_rewrite(
+    "tests.cli.commands",
+    "tests.cli.scraping",
+    "tests.engine.settle.worker",
+    "tests.engine.workflows.store.operating",
+    "tests.flower.kit_browser",
+    "tests.flower.pages",
+    "tests.flower.workers_browser",
+    "tests.harness.lifecycle",
+    "tests.simulation.disturbing",
+    "tests.simulation.round_trips",
+    "tests.stores.conformance.consumers_contract",
+    "tests.stores.conformance.dead_letters_contract",
+    "tests.stores.conformance.due_consumers_contract",
+    "tests.stores.conformance.lifecycle_stream_contract",
+    "tests.stores.mongo.profiling",
+    "tests.tasks.sending.broker_faults",
+    "tests.tasks.sql.erasing",
+    "tests.tasks.sql.site",
+    "tests.tasks.tagging",
+    "tests.worker.silent_broker",
+)
+
 # The duration of an example depends on the machine's load, so it is not checked.
 settings.register_profile(
     "tests", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not SOAK, database=None

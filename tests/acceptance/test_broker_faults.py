@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import time
-from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -14,11 +13,11 @@ import pytest
 import redis
 
 from outbox_core.dev import EmbeddedMongo
+from tests.acceptance.processes import stopped
 from tests.acceptance.stack import children, refusing_port, running_stack, ticks
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
     from pathlib import Path
 
     from outbox_core.dev import EmbeddedRedis, Process
@@ -28,17 +27,6 @@ pytestmark = pytest.mark.long
 
 AWAY_S = float(os.environ.get("OUTBOX_TEST_AWAY_S", "4"))
 """How long a broker is away, or hangs; minutes show no more than seconds do."""
-
-
-@contextmanager
-def stopped(pid: int) -> Iterator[None]:
-    """It takes connections and what they carry, and says nothing."""
-    os.kill(pid, signal.SIGSTOP)
-    wait_until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED, 5, "it stands still")
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 def all_alive(*processes: Process) -> bool:

@@ -18,6 +18,7 @@ import psutil
 import psycopg
 import pytest
 
+from tests.acceptance.processes import clean_environment
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -30,10 +31,6 @@ EXAMPLES = ROOT / "examples" / "github_deliveries.jsonl"
 COMMAND = [sys.executable, "-c", "from outbox_core.cli import main; main()"]
 START_S = 60
 STOP_S = 40
-
-
-def clean_environment() -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if not name.startswith("OUTBOX_")}
 
 
 class Dev:

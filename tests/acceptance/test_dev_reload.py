@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.test_dev import clean_environment
+from tests.acceptance.processes import clean_environment
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.soak

@@ -13,7 +13,7 @@ from tests.acceptance import features, writers
 from tests.stores.postgres.deployment import postgres_server
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
-from tests.webhook.test_webhook import SECRET, Receiver
+from tests.webhook.receiver import SECRET, Receiver
 
 pytestmark = pytest.mark.quick
 

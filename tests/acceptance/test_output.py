@@ -11,8 +11,7 @@ import pytest
 from pymongo.read_concern import ReadConcern
 
 from outbox_core.errors import TransientError
-from tests.acceptance import writers
-from tests.tasks.deployment import deployment
+from tests.acceptance.output_shop import writing_shop
 from tests.waiting import patiently, wait_until
 
 pytestmark = pytest.mark.long
@@ -59,15 +58,6 @@ class Run:
         numbers = [item.value[1] for item in self.items[1:]]
         assert [item.is_first for item in self.items[1:]] == [number == 0 for number in numbers]
         assert all(number in {0, earlier + 1} for earlier, number in zip([-1, *numbers], numbers, strict=False))
-
-
-@contextmanager
-def writing_shop(folder, mongo):
-    with deployment(folder, mongo, backend="outbox") as shop:
-        writers.register(shop.app)
-        with (folder / "tasks.py").open("a") as module:
-            module.write("from tests.acceptance import writers\nwriters.register(app)\n")
-        yield shop
 
 
 @contextmanager

@@ -10,19 +10,9 @@ import redis
 
 from outbox_core import Outbox
 from outbox_core.dev import Supervisor
-from tests.acceptance.stack import READY_WITHIN, ROOT, children
+from tests.acceptance.last_release import extract_release
+from tests.acceptance.stack import READY_WITHIN, children
 from tests.waiting import wait_until
-
-RELEASE = "ba860fe"
-
-
-def extract_release(folder, release=RELEASE):
-    archive = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=False)  # noqa: S607
-    if archive.returncode:
-        pytest.skip("the release is not in this checkout's history")
-    (folder / "release").mkdir()
-    subprocess.run(["tar", "x"], cwd=folder / "release", input=archive.stdout, check=True)  # noqa: S607
-    return folder / "release"
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Check the source's import cycles, the engine's floors, and the use of other libraries' internals.
+"""Check the source's import cycles, the engine's floors, the use of other libraries' internals, and the tests' imports.
 
 `make lint` runs this.
 """
@@ -183,7 +183,25 @@ def internals_faults():
             yield f"{file}:{line}: {what} belongs in one of {', '.join(INTERNALS)}"
 
 
+def imported_tests(tree):
+    """Yield the line and the name of each test file that a module imports."""
+    for node in _nodes(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if getattr(node, "module", None) else ""
+            for name in (prefix + one.name for one in node.names):
+                if getattr(node, "level", 0) or name.startswith(("tests.", "test_")):
+                    yield from ((node.lineno, part) for part in name.split(".") if part.startswith("test_"))
+
+
+def shared_test_faults():
+    for file in sorted((ROOT / "tests").rglob("*.py")):
+        text = file.read_text("utf-8")
+        if re.search(r"^\s*(from|import) (.*|.*\([^)]*)\btest_", text, re.MULTILINE):  # Parsing every file is slow.
+            for line, name in sorted(set(imported_tests(ast.parse(text)))):
+                yield f"{file.relative_to(ROOT)}:{line}: move what this imports from {name} to a support module"
+
+
 if __name__ == "__main__":
     gc.disable()  # It would scan the syntax trees again and again.
     graph = source_imports()
-    sys.exit("\n".join([*cycle_faults(graph), *floor_faults(graph), *internals_faults()]) or 0)
+    sys.exit("\n".join([*cycle_faults(graph), *floor_faults(graph), *internals_faults(), *shared_test_faults()]) or 0)

@@ -18,7 +18,7 @@ OWN_SECTION = r"^#+ Guarantees$.*?(?=^#|\Z)"
 def marks(name: str) -> dict[str, set[str]]:
     """Every argument of a mark, and the test files that it stands in."""
     found: dict[str, set[str]] = defaultdict(set)
-    for path in sorted((ROOT / "tests").rglob("test_*.py")):
+    for path in sorted([*(ROOT / "tests").rglob("test_*.py"), *(ROOT / "tests").rglob("*_contract.py")]):
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.Call) and ast.unparse(node.func) == f"pytest.mark.{name}":
                 for argument in node.args:

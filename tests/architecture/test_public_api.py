@@ -3,8 +3,8 @@
 import griffe
 import pytest
 
+from tests.acceptance.last_release import extract_release
 from tests.acceptance.stack import ROOT
-from tests.acceptance.test_scaling import extract_release
 
 LAST_RELEASE = "ba860fe"
 

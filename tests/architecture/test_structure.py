@@ -4,7 +4,7 @@ import ast
 
 import pytest
 
-from tests.architecture.structure import ENGINE, cycle_faults, floor_faults, internals_used
+from tests.architecture.structure import ENGINE, cycle_faults, floor_faults, imported_tests, internals_used
 
 
 def ring(*modules):
@@ -56,3 +56,20 @@ def test_a_private_name_or_patch_is_reported(code):
 
 def test_the_sources_own_private_names_are_allowed():
     assert not list(internals_used(ast.parse("self._pool.start()\nrow._replace(age=0)"), {"_pool"}))
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "from tests.cli.test_boards import run",
+        "from tests.cli import test_boards as boards",
+        "import tests.cli.test_boards",
+        "from .test_boards import run",
+    ],
+)
+def test_an_import_of_a_test_file_is_reported(code):
+    assert list(imported_tests(ast.parse(code))) == [(1, "test_boards")]
+
+
+def test_an_import_of_a_support_module_is_allowed():
+    assert not list(imported_tests(ast.parse("from tests.cli.commands import run\nfrom library import test_client")))

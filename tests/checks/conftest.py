@@ -9,6 +9,7 @@ from outbox_core import OutboxWarning, StrictModeError
 from outbox_core.common.check_catalogue import Check, Response
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.checks.installed import installed as durable_app
 from tests.harness.apps import installed
 from tests.tasks.deployment import published
 
@@ -58,3 +59,15 @@ def shop(request):
 def make_shop():
     with ExitStack() as stack:
         yield lambda **options: Shop(stack, **options)
+
+
+@pytest.fixture
+def make_app(app_settings):
+    with ExitStack() as stack:
+        yield lambda **options: stack.enter_context(durable_app(app_settings, **options))
+
+
+@pytest.fixture
+def rows(mongo_harness):
+    mongo_harness.database.drop_collection("rows")
+    return mongo_harness.database.create_collection("rows")

@@ -10,19 +10,7 @@ from outbox_core.lifecycle.consumers import Start
 from outbox_core.lifecycle.observers import Observer
 from outbox_core.outbox import Outbox
 from tests.checks.installed import doctors_checks, installed
-
-OPERATOR = {"by": "operator", "why": "incident"}
-
-
-def define(app, **options):
-    @app.task(name="sync", shared=False, **options)
-    def sync(): ...
-
-
-def override(settings, tenant=None, **options):
-    with installed(settings) as app:
-        define(app, rate_limit="10/s", concurrency=4, **options)
-        return app.outbox.set_limit("sync", tenant, rate_limit="50/s", **OPERATOR)
+from tests.checks.overrides import OPERATOR, define, override
 
 
 @pytest.mark.parametrize(("strict", "status"), [(False, "warning"), (True, "error")])

@@ -4,7 +4,7 @@ import pytest
 
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
-from tests.worker.test_silent_broker import append
+from tests.worker.silent_broker import append
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("T29")]
 

@@ -7,35 +7,15 @@ import pytest
 from celery import group
 from pymongo import AsyncMongoClient, MongoClient
 
-from outbox_core import StrictModeError, install
+from outbox_core import StrictModeError
 from outbox_core.engine.keys.staged import RELAY, StagedKey
 from outbox_core.events.model import Event
 from outbox_core.tasks.sending.staged_calls import relay_staged
+from tests.checks.reused_ids import each_kind, failures, send_event, send_signal, send_task, start
 from tests.tasks.conftest import app, flows, kit  # noqa: F401 - fixtures
 from tests.tasks.flows import Flows
 
 # ruff: noqa: F811 - the imported fixtures are parameters
-
-
-def send_task(flows, name, **options):
-    getattr(flows, name).apply_async((name,), task_id="order-17", **options)
-
-
-def send_event(flows, name, **options):
-    flows.app.outbox.publish(name, event_id="order-17", **options)
-
-
-def send_signal(flows, name, **options):
-    flows.app.outbox.signal("listener", name, signal_id="order-17", **options)
-
-
-each_kind = pytest.mark.parametrize("send", [send_task, send_event, send_signal])
-
-
-def start(flows, **options):
-    install(flows.app, **options)
-    flows.flow(lambda task: task.step.wait_for("never")).apply_async(task_id="listener")
-    return flows
 
 
 @pytest.fixture
@@ -53,13 +33,6 @@ def begin(mongo_server):
                 yield session
 
         yield transaction
-
-
-def failures(flows):
-    return [
-        (task.name, flows.app.outbox.task(task.task_id).traceback)
-        for task in flows.app.outbox.find_tasks(state="failed")
-    ]
 
 
 def event_types(flows, tenant="default"):

@@ -9,7 +9,7 @@ from outbox_core import Outbox
 from outbox_core.engine.mongo import same_cluster
 from outbox_core.settings import Settings
 from outbox_core.stores.mongo.admin import ensure_roles
-from tests.stores.mongo.test_database_access import admin  # noqa: F401 - a fixture
+from tests.stores.mongo.conftest import admin  # noqa: F401 - pytest uses it
 
 pytestmark = pytest.mark.long
 

@@ -13,7 +13,7 @@ from outbox_core.common.check_catalogue import Check, Response
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.checks.installed import doctors_checks, installed
-from tests.checks.test_reports import define, override
+from tests.checks.overrides import define, override
 from tests.manual.checks_page import PAGE, generated_page
 
 pytestmark = pytest.mark.promise("T29")

@@ -9,9 +9,7 @@ import pytest
 from pymongo import AsyncMongoClient, MongoClient
 
 from outbox_core import Batch, StrictModeError
-from tests.checks.test_transaction_writes import WRITES, make_app, rows  # noqa: F401 - fixtures
-
-# ruff: noqa: F811 - the fixtures are imported
+from tests.checks.writes import WRITES
 
 READS = {
     "find": lambda rows: len(list(rows.find())),

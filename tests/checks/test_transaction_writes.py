@@ -1,9 +1,8 @@
 """Writes that lack their transaction's session, and writes for a call that a transactional batch then fails."""
 
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import nullcontext, suppress
 
 import pytest
-from pymongo import InsertOne
 from pymongo.errors import AutoReconnect
 
 from outbox_core import Batch, StrictModeError
@@ -13,32 +12,7 @@ from outbox_core.errors import TransientError
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest
 from tests.checks.installed import installed
-
-WRITES = {
-    "insert_one": lambda rows: rows.insert_one({"n": 1}),
-    "insert_many": lambda rows: rows.insert_many([{"n": 1}]),
-    "update_one": lambda rows: rows.update_one({}, {"$set": {"n": 1}}, upsert=True),
-    "update_many": lambda rows: rows.update_many({}, {"$set": {"n": 1}}, upsert=True),
-    "delete_one": lambda rows: rows.delete_one({}),
-    "find_one_and_update": lambda rows: rows.find_one_and_update({}, {"$set": {"n": 1}}, upsert=True),
-    "bulk_write": lambda rows: rows.bulk_write([InsertOne({"n": 1})]),
-    "command": lambda rows: rows.database.command("insert", "rows", documents=[{"n": 1}]),
-    "command document": lambda rows: rows.database.command({"findAndModify": "rows", "update": {}, "upsert": True}),
-    "$merge": lambda rows: rows.database.aggregate([{"$documents": [{"n": 1}]}, {"$merge": "rows"}]),
-    "$out": lambda rows: rows.aggregate([{"$out": "rows"}]),
-}
-
-
-@pytest.fixture
-def make_app(app_settings):
-    with ExitStack() as stack:
-        yield lambda **options: stack.enter_context(installed(app_settings, **options))
-
-
-@pytest.fixture
-def rows(mongo_harness):
-    mongo_harness.database.drop_collection("rows")
-    return mongo_harness.database.create_collection("rows")
+from tests.checks.writes import WRITES
 
 
 def define_writer(app, write):

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from outbox_core.cli import outbox as cli
 from outbox_core.stores.mongo import admin
-from tests.stores.mongo.test_faults import failing
+from tests.stores.mongo.faults import failing
 
 ATLAS_ACTIONS = {
     "FIND": "find",

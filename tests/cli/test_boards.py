@@ -7,35 +7,15 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from click.testing import CliRunner
 
 from outbox_core import Outbox
-from outbox_core.cli import outbox
+from tests.cli.commands import document, run, text
 
 if TYPE_CHECKING:
     from pymongo.database import Database
 
 
 T = ("--tenant", "t")
-
-
-def run(*words: str) -> tuple[int, str, str]:
-    result = CliRunner().invoke(outbox, words)
-    assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
-    return result.exit_code, result.stdout, result.stderr
-
-
-def document(*words: str) -> dict[str, Any]:
-    code, out, err = run(*words, "--json")
-    assert (code, out.count("\n")) == (0, 1), err
-    found: dict[str, Any] = json.loads(out)
-    return found
-
-
-def text(*words: str) -> str:
-    code, out, err = run(*words)
-    assert code == 0, err
-    return out
 
 
 @pytest.fixture

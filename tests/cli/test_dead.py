@@ -20,8 +20,8 @@ from outbox_core.cli import outbox
 from outbox_core.engine.model.effect import LAUNCH
 from tests.harness.base import ACME
 from tests.harness.examples import dead_event, materialize
+from tests.harness.lifecycle import parked
 from tests.harness.on_mongo import MongoHarness
-from tests.stores.conformance.test_dead_letters import parked
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.cli.test_boards import document, run, text
+from tests.cli.commands import document, run, text
 
 pytestmark = pytest.mark.usefixtures("named_database")
 

@@ -24,7 +24,7 @@ from outbox_core.operations.explain.model import (
     SubscriptionMatch,
 )
 from tests.harness.examples import new_effect
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -15,11 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from click.testing import CliRunner
-from prometheus_client import generate_latest
-from prometheus_client.parser import text_string_to_metric_families
 
 from outbox_core.cli import outbox
-from outbox_core.cli.monitoring import _registered
 from outbox_core.common.limits import Limits
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.engine.model.effect import NewTask
@@ -32,10 +29,11 @@ from outbox_core.stores.mongo.schema import apply_steps
 from outbox_core.telemetry.meters import Count, Raised
 from outbox_core.telemetry.metrics import Overview
 from outbox_core.telemetry.task_runs import BOUNDS, By, Runs, Series, TaskMetrics
+from tests.cli.scraping import Looking, Samples, samples_of
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.play import append, drain_whole, run_whole
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -46,8 +44,6 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.promise("O04")
 
 SCRIPT = [sys.executable, "-c", "from outbox_core.cli import main; main()"]
-
-Samples = dict[str, float]
 
 
 @pytest.fixture
@@ -63,16 +59,6 @@ def worked(harness: MongoHarness) -> None:
     append(harness.acme, runtime, "e1", "e2", "e3")
     drain_whole(harness.acme, runtime)
     run_whole(harness.acme, runtime)
-
-
-def samples_of(text: str) -> Samples:
-    found: Samples = {}
-    for family in text_string_to_metric_families(text):
-        assert family.documentation, family.name
-        for sample in family.samples:
-            labels = ",".join(f"{name}={value}" for name, value in sorted(sample.labels.items()))
-            found[f"{sample.name}{{{labels}}}"] = sample.value
-    return found
 
 
 def run(*words: str) -> Any:
@@ -239,25 +225,6 @@ def test_a_store_that_was_never_there_shows_as_down(caplog: pytest.LogCaptureFix
     (only,) = snapshots.collect()
     assert (only.name, only.samples[0].value) == ("outbox_up", 0.0)
     assert "nobody answers" in caplog.text
-
-
-class Looking:
-    """A reader whose looks take as long, and find or raise, what the test says."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-        self.takes = 0.0
-        self.finds: Overview | Exception = Overview(now=datetime.now(UTC))
-        self.snapshots = Snapshots(self._read, clock=lambda: self.now)
-
-    def _read(self) -> Overview:
-        self.now += self.takes
-        if isinstance(self.finds, Exception):
-            raise self.finds
-        return self.finds
-
-    def shown(self) -> Samples:
-        return samples_of(generate_latest(_registered(self.snapshots)).decode())
 
 
 def test_the_exporter_reads_for_at_most_a_tenth_of_the_time_and_retries_soon_after_an_outage() -> None:

@@ -2,10 +2,8 @@
 
 import json
 
-from tests.cli.test_task_stream import shop  # noqa: F401 - a fixture
 
-
-def test_half_of_a_character_is_printed_as_its_escape(shop):  # noqa: F811 - the imported fixture
+def test_half_of_a_character_is_printed_as_its_escape(shop):
     shop.call("write", "half \ud83d")
     assert shop.run("call").stdout.strip() == r'1 "half \ud83d"'
     assert json.loads(shop.run("call", "--json").stdout)["value"] == "half \ud83d"

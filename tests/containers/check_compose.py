@@ -12,7 +12,7 @@ import pytest
 from outbox_core.dev.programs import DEFAULT_MONGODB, MONGODB_BUILDS, VALKEY_BUILD, cached_package
 from tests.acceptance.stack import ROOT
 from tests.containers.engine import Engine
-from tests.deploy.test_manifests import SERVICES, example_variables, expanded
+from tests.deploy.manifests import SERVICES, example_variables, expanded
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(1_800)

@@ -2,11 +2,6 @@
 
 import pytest
 
-from tests.deploy.test_roles import urls  # noqa: F401 - a fixture
-from tests.deploy.test_shards import shards  # noqa: F401 - a fixture
-
-# ruff: noqa: F811 - fixtures
-
 pytestmark = [pytest.mark.long, pytest.mark.promise("E63")]
 
 LIST = ("outbox", "events", "list", "--type=joined")

@@ -10,6 +10,7 @@ import pytest
 from outbox_core.dev import EmbeddedMongo
 from tests.acceptance.shifted_clock import set_shift
 from tests.cluster.proxy import Proxy, ProxyThread
+from tests.deploy.probes import expect, health
 from tests.deploy.site import HOSTED
 from tests.tasks.deployment import deployment, free_ports
 from tests.waiting import wait_until
@@ -21,19 +22,6 @@ pytestmark = [pytest.mark.long, pytest.mark.promise("O17")]
 def site(site):
     site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
     return site
-
-
-def health(site, name):
-    return {"OUTBOX_HEALTH_FILE": str(site.folder / name)}
-
-
-def expect(site, name, check, problem=""):
-    def reached():
-        time.sleep(1)
-        result = site.run("outbox", "probe", check, "--max-age=12", code=None, **health(site, name))
-        return result.returncode == bool(problem) and problem in result.stderr
-
-    wait_until(reached, 90, f"{name} {check} {problem}")
 
 
 def test_a_broker_outage_fails_only_readiness_and_a_frozen_process_fails_liveness(site, redis_server):

@@ -12,6 +12,7 @@ from ruamel.yaml import YAML
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.servers import port_is_open
 from tests.acceptance.stack import ROOT
+from tests.deploy.manifests import SERVICES, example_variables, expanded
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
@@ -20,7 +21,6 @@ FOLDER = ROOT / "compose/kubernetes"
 FILES = [FOLDER / name for name in YAML(typ="safe").load(FOLDER / "kustomization.yaml")["resources"]]
 OBJECTS = [one for file in FILES for one in YAML(typ="safe").load_all(file)]
 TICKS = YAML(typ="safe").load(FOLDER / "ticks.yaml")
-SERVICES = YAML(typ="safe").load(ROOT / "compose/compose.yaml")["services"]
 SAMPLE = "examples.shop.tasks"
 WRITABLE = ("/tmp", "/var/tmp")  # noqa: S108
 VALIDATE = """
@@ -43,21 +43,6 @@ def test_the_manifests_match_their_schemas(site):
     valid = json.dumps([*OBJECTS, TICKS])
     for text in (valid, valid.replace("livenessProbe", "liveProbe"), valid.replace("minReplicaCount", "minReplicas")):
         site.run(sys.executable, "-c", VALIDATE, text, code=int(text != valid), PYTHONPATH=str(site.folder / "lib"))
-
-
-def expanded(text, variables):
-    """Replace the variables as Compose and Kubernetes do."""
-
-    def value(match):
-        given = variables.get(match["name"])
-        return match["default"] if given is None or (match["colon"] and not given) else given
-
-    text = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], str(text))
-    return re.sub(r"\$\{(?P<name>\w+)(?P<colon>:?)[-?](?P<default>[^}]*)\}", value, text)
-
-
-def example_variables():
-    return dict(re.findall(r"^(\w+)=(.*)$", (ROOT / "compose/env.example").read_text(), re.MULTILINE))
 
 
 def deploy(site, variables, objects):

@@ -18,10 +18,10 @@ from outbox_core.errors import UnreachableError
 from outbox_core.operations.doctor import Doctor
 from outbox_core.settings import Settings
 from tests.cluster.replica_set import ReplicaSet
-from tests.flower.test_routes import BASIC, serving
+from tests.flower.pages import BASIC, serving
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.workers import report
-from tests.stores.mongo.test_database_access import AuthenticatedMongo
+from tests.stores.mongo.authenticated import AuthenticatedMongo
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O04")]

@@ -4,27 +4,15 @@ from datetime import UTC, datetime
 
 import pytest
 from pymongo import MongoClient
-from pymongo.errors import OperationFailure, ServerSelectionTimeoutError
+from pymongo.errors import OperationFailure
 
 from outbox_core import AccessDeniedError
-from outbox_core.dev import EmbeddedMongo
+from tests.deploy.mongo_servers import REFUSED
 from tests.deploy.site import HOSTED
 from tests.deploy.tagged_runs import TaggedRuns
-from tests.stores.mongo.test_database_access import AuthenticatedMongo
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O11")]
-REFUSED = {
-    "monitor": ["insert board_events", "update trigger_effects", "insert pauses", "find orders"],
-    "application": [
-        "update board_events",
-        "delete board_events",
-        "update trigger_cursors",
-        "insert runs",
-        "delete run_audit",
-    ],
-    "worker": ["drop board_events", "delete trigger_effects", "update run_audit", "drop runs"],
-}
 OPERATIONS = {
     "find": lambda collection: collection.find_one(),
     "insert": lambda collection: collection.insert_one({"tenant_id": "acme"}),
@@ -32,42 +20,6 @@ OPERATIONS = {
     "delete": lambda collection: collection.delete_one({}),
     "drop": lambda collection: collection.drop(),
 }
-
-
-class SecuredMongo(AuthenticatedMongo):
-    def _prepare(self):
-        files = (f"--{name}={self.folder}/server.pem" for name in ("tlsCertificateKeyFile", "tlsCAFile"))
-        return [*super()._prepare(), "--tlsMode=requireTLS", "--tlsAllowConnectionsWithoutCertificates", *files]
-
-
-@pytest.fixture
-def urls(site):
-    folder = site.folder / "mongo"
-    with EmbeddedMongo(folder) as mongo, MongoClient(mongo.url) as client:
-        client.admin.command({"createUser": "root", "pwd": "secret", "roles": ["root"]})
-    request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -keyout -"
-    (folder / "server.pem").write_text(site.run("openssl", *request.split()).stdout)
-    url = site.enter(SecuredMongo(folder)).url
-    with MongoClient(url, timeoutMS=500) as plain, pytest.raises(ServerSelectionTimeoutError):
-        plain.admin.command("ping")
-    urls = {
-        user: url.replace("//", f"//{user}:secret@") + f"&tls=true&tlsCAFile={folder}/server.pem"
-        for user in ("root", "schema", *REFUSED)
-    }
-    site.use(urls["root"])
-    roles = ["userAdminAnyDatabase", {"role": "readWrite", "db": "outbox"}]
-    site.database.client.admin.command({"createUser": "schema", "pwd": "secret", "roles": roles})
-    for _ in range(2):
-        site.run("outbox", "schema", "--roles", OUTBOX_MONGO_URL=urls["schema"])
-    admin, own = (
-        site.database.client.admin,
-        {"resource": {"db": "outbox", "collection": "counted"}, "actions": ["insert"]},
-    )
-    site.database.create_collection("counted")
-    admin.command("createRole", "shop", privileges=[own], roles=[])
-    for user in REFUSED:
-        admin.command({"createUser": user, "pwd": "secret", "roles": [f"outbox-{user}", "shop"]})
-    return urls
 
 
 def test_each_role_does_its_job_and_is_refused_the_rest(site, urls):

@@ -2,7 +2,7 @@
 
 import os
 import re
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -10,30 +10,20 @@ import pytest
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 
-from outbox_core.dev import EmbeddedMongo
-from outbox_core.dev.programs import MONGODB_BUILDS, cached_package, find_mongod
+from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
 from outbox_core.engine.mongo.abandoned import driver_info
 from outbox_core.engine.store.polling import LimitReads
 from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo.admin import SHARD_KEYS
+from tests.deploy.mongo_servers import cluster
 from tests.deploy.site import HOSTED, add_fetch
 from tests.deploy.tagged_runs import TaggedRuns
-from tests.stores.mongo.test_query_plans import profiled
-from tests.tasks.deployment import free_ports
+from tests.stores.mongo.profiling import profiled
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.promise("O16")]
 TENANTS = ("a", "m", "z")
 COMMAND_FAILED = 125
-
-
-class Member(EmbeddedMongo):
-    def _prepare(self):
-        return [*super()._prepare(), "--configsvr" if self.replica_set == "config" else "--shardsvr"]
-
-    @property
-    def address(self):
-        return f"{self.replica_set}/127.0.0.1:{self.port}"
 
 
 def move(site, tenant, shard):
@@ -52,33 +42,6 @@ def reads_declarations(command):
     """Declared subscriptions belong to the deployment, as pauses do. No tenant's transaction may include them."""
     is_read = command.get("find", command.get("aggregate")) == "trigger_subscriptions"
     return is_read and "'*'" in str(command) and "txnNumber" not in command
-
-
-@contextmanager
-def cluster(site):
-    config, *shards = (site.enter(Member(site.folder / name, replica_set=name)) for name in ("config", "one", "two"))
-    (port,) = free_ports(1)
-    options = ("--configdb", config.address, "--port", port, "--bind_ip", "127.0.0.1", "--nounixsocket")
-    site.start(find_mongod().with_name("mongos"), *options, ready="Waiting for connections")
-    site.use(f"mongodb://127.0.0.1:{port}/")
-    admin = site.database.client.admin
-    for shard in shards:
-        admin.command("addShard", shard.address)
-    admin.command("balancerStop")
-    admin.command("enableSharding", "outbox", primaryShard="one")
-    yield [site.enter(MongoClient(shard.url)).outbox for shard in shards]
-    site.outbox.close()
-    site.database.client.close()
-    for member in (*shards, config):
-        member.kill()
-
-
-@pytest.fixture
-def shards(site):
-    with cluster(site) as databases:
-        if site.database.client.server_info()["versionArray"] < [8]:
-            pytest.skip("--shard needs MongoDB 8.0")
-        yield databases
 
 
 @pytest.mark.soak_variants

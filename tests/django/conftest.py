@@ -73,3 +73,11 @@ def shop(server, mongo_server):
         shop.mongo = client[shop.name]
         yield shop
         client.drop_database(shop.name)
+
+
+@pytest.fixture
+def sqlite(tmp_path):
+    """Return settings for a project that has no PostgreSQL driver."""
+    engine = "django.db.backends.sqlite3"
+    databases = {alias: {"ENGINE": engine, "NAME": str(tmp_path / alias)} for alias in ("default", "other")}
+    return f"DATABASES = {databases}; import sys; sys.modules.update(psycopg=None, psycopg2=None)"

@@ -2,34 +2,8 @@
 
 import pytest
 
+from tests.django.sqlite_calls import CALLS
 from tests.tasks.deployment import free_ports
-
-
-@pytest.fixture
-def sqlite(tmp_path):
-    """Return settings for a project that has no PostgreSQL driver."""
-    engine = "django.db.backends.sqlite3"
-    databases = {alias: {"ENGINE": engine, "NAME": str(tmp_path / alias)} for alias in ("default", "other")}
-    return f"DATABASES = {databases}; import sys; sys.modules.update(psycopg=None, psycopg2=None)"
-
-
-CALLS = """
-import jobs
-from django.db import connection, transaction
-from orders.models import Order
-from outbox_core import TransientError
-try:
-    with transaction.atomic():
-        Order.objects.create(quantity=1)
-        jobs.note.delay("kept")
-        jobs.note.apply_async(["explicit"], session=connection)
-        with transaction.atomic():
-            jobs.note.delay("undone")
-            transaction.set_rollback(True)
-    jobs.note.delay("outside")
-except TransientError:
-    print("raised; orders:", Order.objects.count())
-"""
 
 
 def test_the_project_starts_with_one_warning_and_stores_committed_calls(shop, sqlite):

@@ -7,12 +7,12 @@ import pytest
 from outbox_core.dev import Supervisor, find_mongod
 from outbox_core.dev.programs import runnable
 from outbox_core.dev.servers import port_is_open
-from tests.django.test_after_commit import CALLS, sqlite  # noqa: F401 - a fixture
+from tests.django.sqlite_calls import CALLS
 from tests.tasks.deployment import free_ports
 
 
 @pytest.mark.long
-def test_a_call_that_a_standalone_server_cannot_take_is_raised_after_the_commit(shop, sqlite, tmp_path):  # noqa: F811
+def test_a_call_that_a_standalone_server_cannot_take_is_raised_after_the_commit(shop, sqlite, tmp_path):
     shop.manage("migrate", settings=sqlite)
     (port,) = free_ports(1)
     folder = tmp_path / "mongo"

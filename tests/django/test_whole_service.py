@@ -16,8 +16,8 @@ from playwright.sync_api import expect, sync_playwright
 from outbox_core.dev import Supervisor
 from tests.acceptance.stack import ROOT
 from tests.django.conftest import PYTHON
-from tests.flower.test_browser import CHROMIUM
-from tests.flower.test_tree_browser import look
+from tests.flower.browsing import CHROMIUM
+from tests.flower.kit_browser import look
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 

@@ -3,33 +3,17 @@
 import json
 
 import pytest
-from click.testing import CliRunner
 
-from outbox_core import Match, Outbox
+from outbox_core import Match
 from outbox_core.admin.operator_request import operator_request
-from outbox_core.cli import outbox as commands
 from outbox_core.events.retiring import Handover
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.handover import Handovers
-from tests.events.test_task_backfill import add_task, by_subject, publish, seen  # noqa: F401 - fixtures
-
-# ruff: noqa: F811 - fixtures
+from tests.events.backfilling import by_subject, expire, publish
 
 pytestmark = pytest.mark.promise("E67", "E68")
 
 WHO = {"by": "ann", "why": "fixed"}
-
-
-@pytest.fixture
-def command(kit, monkeypatch):
-    monkeypatch.setattr(Outbox, "from_settings", lambda: kit.outbox)
-    monkeypatch.setattr(kit.outbox, "close", lambda: None)
-    return lambda line: CliRunner().invoke(commands, line.split())
-
-
-def expire(kit):
-    for name in ("trigger_effects", "runs"):
-        kit.outbox.store.database[name].delete_many({})
 
 
 @pytest.mark.parametrize("options", [{}, {"ordering_key": by_subject}, {"concurrency": 1}])

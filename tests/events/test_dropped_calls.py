@@ -11,7 +11,7 @@ from outbox_core.events.retiring import Handover
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.operations.handover import Handovers
 from outbox_core.testing import OutboxTest
-from tests.events.test_backfill_again import command, expire  # noqa: F401 - a fixture
+from tests.events.backfilling import expire
 
 pytestmark = [pytest.mark.promise("E67"), pytest.mark.long]
 
@@ -110,7 +110,7 @@ def test_a_call_fails_if_the_role_cannot_record_its_drop(kit, subscriber, monkey
     kit.assert_dead(subscriber)
 
 
-def test_removing_a_subscription_says_what_it_drops(kit, command):  # noqa: F811 - a fixture
+def test_removing_a_subscription_says_what_it_drops(kit, command):
     disable_with_waiting_call(kit, "plain")
     assert "waiting calls (1)" in command("subscriptions remove s --tenant test").stderr
 

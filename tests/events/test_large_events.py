@@ -1,6 +1,5 @@
 """An event that `publish` accepts reaches its task, whatever the limit and the serializer."""
 
-from functools import reduce
 from itertools import product
 
 import pytest
@@ -10,19 +9,11 @@ from outbox_core import Batch, InvalidInputError, Match, install
 from outbox_core.common.limits import EVENT_BYTES_CEILING, MAX_JSON_DEPTH, Limits
 from outbox_core.tasks import serialization
 from outbox_core.testing import OutboxTest
+from tests.events.publishing import largest, nested
 
 pytestmark = pytest.mark.promise("E70")
 
 SAVED = Match(types=["saved"])
-
-
-def nested(value, depth):
-    return reduce(lambda inner, _: {"a": inner}, range(depth), value)
-
-
-def largest(limit):
-    """Return the deepest data of this size. JSON's escapes make it three times as large."""
-    return nested("λ" * ((limit - 2 - 6 * MAX_JSON_DEPTH) // 2), MAX_JSON_DEPTH)
 
 
 def subscribers(serializer):

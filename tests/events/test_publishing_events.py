@@ -7,15 +7,9 @@ import pytest
 from pymongo import AsyncMongoClient, MongoClient
 
 from outbox_core import InvalidInputError, StrictModeError
-from outbox_core.events.model import Event
+from tests.events.publishing import log_of
 
 pytestmark = [pytest.mark.quick, pytest.mark.promise("E53")]
-
-
-def log_of(outbox, tenant="default"):
-    """Return the type of each event, and None for each filled number."""
-    entries = outbox.tenant(tenant).log.read_after(0, 100)
-    return [one.attributes.type if isinstance(one, Event) else None for one in entries]
 
 
 @pytest.fixture

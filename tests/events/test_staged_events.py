@@ -9,40 +9,15 @@ import pytest
 
 from outbox_core.engine.keys.staged import EVENTS_KEY, StagedKey
 from outbox_core.errors import TransientError
-from outbox_core.events.append import append_events, new_event
+from outbox_core.events.append import append_events
 from outbox_core.events.drain import drain_tenant
-from outbox_core.events.model import Event, TenantEvent
 from outbox_core.events.staged_events import relay_tenant, staging_calls
-from outbox_core.events.transaction import run_in_transaction, store_events
+from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.sending.staged_calls import relay_staged, unblock_and_relay
+from tests.events.staging import ACME, append, log_of, named, publish, relay_all, stage
 from tests.harness.faults import Death, Fault, FaultyStore, When
 
 pytestmark = pytest.mark.promise("T27", "E53")
-
-ACME = StagedKey("acme")
-
-
-def named(harness, name, **fields):
-    return new_event(harness.runtime().entropy, type="order", event_id=name, **fields)
-
-
-def stage(harness, *names, tenant="acme", **fields):
-    store = harness.store.tenant(tenant)
-    with store.transactions.begin() as transaction:
-        events = [named(harness, name, **fields) for name in names]
-        store.staged.add(staging_calls(tenant, harness.runtime(), events), transaction)
-        transaction.commit()
-
-
-def log_of(harness, tenant="acme"):
-    entries = harness.store.tenant(tenant).log.read_after(0, 10_000)
-    return [entry.event_id for entry in entries if isinstance(entry, Event)]
-
-
-def relay_all(harness, *keys):
-    remaining = relay_staged(harness.store, harness.runtime(), keys or [ACME])
-    while remaining:
-        remaining = relay_staged(harness.store, harness.runtime(), remaining, is_retry=True)
 
 
 def test_events_are_numbered_in_order_and_leave_no_content_behind(harness):
@@ -73,14 +48,6 @@ def test_an_open_transaction_holds_up_no_other_event(harness):
         transaction.commit()
     relay_all(harness)
     assert log_of(harness) == ["slow", "quick", "direct"]
-
-
-def append(harness, name):
-    append_events(harness.acme, harness.runtime(), [named(harness, name)])
-
-
-def publish(harness, name):
-    store_events(harness.store, harness.runtime(), [TenantEvent("acme", named(harness, name))], None)
 
 
 def append_in_own_transaction(harness, name):

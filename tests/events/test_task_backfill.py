@@ -6,40 +6,13 @@ from datetime import datetime
 import pytest
 from click.testing import CliRunner
 
-from outbox_core import Batch, InvalidInputError, Match, SubscriptionNotFoundError
+from outbox_core import Batch, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.cli import outbox as commands
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.model.stored_queues import limited_queue
+from tests.events.backfilling import by_subject, publish
 
 pytestmark = pytest.mark.promise("E67", "E68")
-
-
-@pytest.fixture
-def seen():
-    return []
-
-
-@pytest.fixture
-def add_task(app, kit, seen):
-    """Drain the events so far, and then deploy a subscriber."""
-
-    def add(function=None, **options):
-        kit.drain_and_run_all()
-        kit.advance("1m")
-        function = function or (lambda event: seen.append(event["data"]["n"]))
-        app.task(name="index", on=Match(types=["job", "other"]), **options)(function)
-        kit.outbox.declare_subscriptions()
-
-    return add
-
-
-def publish(kit, *numbers, **fields):
-    for n in numbers:
-        kit.publish("job", {"n": n}, **{"subject": "a", **fields})
-
-
-def by_subject(event):
-    return event["subject"]
 
 
 def test_a_new_task_gets_every_tenants_history_once(kit, add_task, seen):

@@ -88,3 +88,13 @@ class Documents:
 
     def state(self):
         return self.outbox.task("one").task.state
+
+
+def booking(documents, then=lambda step: step.wait_for("go"), **options):
+    def code(step):
+        for name in ("room", "car"):
+            step.add_undo(name, documents.translate.si(name), **options)
+            step.run(name, str, name)
+        then(step)
+
+    return code

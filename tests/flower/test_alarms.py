@@ -10,10 +10,8 @@ from outbox_core.engine.model.outcomes import PassedOver
 from outbox_core.engine.run.running import report_unknown
 from outbox_core.telemetry.meters import Alarm, Target, TargetKind
 from tests.flower.documents import Documents
-from tests.flower.test_routes import MARKUP, app, flower, links, loaded  # noqa: F401 - fixtures
-from tests.flower.test_support_browser import look_on_both
-from tests.flower.test_tree import client  # noqa: F401 - a fixture
-from tests.flower.test_tree_browser import page, pytestmark  # noqa: F401 - a fixture, and the markers
+from tests.flower.kit_browser import look_on_both, page, pytestmark  # noqa: F401 - pytest uses them
+from tests.flower.pages import MARKUP, links, loaded
 
 # ruff: noqa: F811 - the imported fixtures
 

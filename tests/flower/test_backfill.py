@@ -5,7 +5,7 @@ from playwright.sync_api import expect, sync_playwright
 
 from outbox_core.dev.servers import port_is_open
 from tests.acceptance.conftest import stack  # noqa: F401 - a fixture
-from tests.flower.test_browser import CHROMIUM
+from tests.flower.browsing import CHROMIUM
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 

@@ -1,18 +1,16 @@
 """An operator's path through `celery -A tasks flower`, in Chromium."""
 
 import re
-import shutil
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from outbox_core.dev.servers import port_is_open
 from tests.acceptance.conftest import stack  # noqa: F401 - a fixture
-from tests.flower.test_routes import PAGES
+from tests.flower.browsing import CHROMIUM
+from tests.flower.pages import PAGES
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
-
-CHROMIUM = shutil.which("chromium")
 
 
 @pytest.mark.long

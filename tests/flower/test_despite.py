@@ -9,15 +9,15 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from outbox_core import DurableTask
-from tests.flower.test_browser import CHROMIUM
-from tests.flower.test_routes import BASIC, app, flower, form_of, kit, loaded, submit  # noqa: F401 - fixtures
+from tests.flower.browsing import CHROMIUM
+from tests.flower.pages import BASIC, form_of, loaded, submit
 
 pytestmark = pytest.mark.promise("O13")
 STEP = " tell <b>'them'</b> `now` "
 
 
 @pytest.fixture
-def failed(app, kit):  # noqa: F811
+def failed(app, kit):
 
     @app.task(name="export", base=DurableTask, bind=True, shared=False)
     def export(self):
@@ -33,7 +33,7 @@ def failed(app, kit):  # noqa: F811
 
 
 @pytest.mark.parametrize("action", ["retry-tasks", "retry-tasks by filter", "replay", "replay-all"])
-def test_each_retry_offers_the_steps(app, flower, failed, action):  # noqa: F811
+def test_each_retry_offers_the_steps(app, flower, failed, action):
     client = flower(**BASIC)
     target = {"retry-tasks": {"id": "one"}, "replay": {"id": failed.effect_id}}.get(action, {})
     url = "/outbox/action?" + urlencode({"do": action.split()[0], **target})
@@ -48,7 +48,7 @@ def test_each_retry_offers_the_steps(app, flower, failed, action):  # noqa: F811
 @pytest.mark.long
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 @pytest.mark.usefixtures("failed")
-def test_the_dialog_in_a_browser(flower):  # noqa: F811
+def test_the_dialog_in_a_browser(flower):
     url = str(flower(**BASIC).base_url)
     expect.set_options(timeout=30_000)
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=CHROMIUM) as browser:

@@ -5,10 +5,8 @@ import re
 
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.operations.events import query
-from tests.flower.test_routes import BASIC, app, flower, form_of, loaded, submit  # noqa: F401 - fixtures
-from tests.operations.test_find_events import WAITING, stage
-
-# ruff: noqa: F811 - fixtures
+from tests.flower.pages import BASIC, form_of, loaded, submit
+from tests.operations.rows import WAITING, stage
 
 
 def test_a_staged_event_is_shown_and_cannot_be_erased_yet(app, flower):

@@ -7,9 +7,8 @@ from playwright.sync_api import expect, sync_playwright
 
 from outbox_core.dev.servers import port_is_open
 from tests.acceptance.conftest import stack  # noqa: F401 - a fixture
-from tests.flower.test_browser import CHROMIUM
-from tests.flower.test_one_view import click, look, pytestmark  # noqa: F401 - the same marks
-from tests.flower.test_questions import confirm, row
+from tests.flower.browsing import CHROMIUM, confirm, row
+from tests.flower.workers_browser import click, look, pytestmark  # noqa: F401 - pytest uses them
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 

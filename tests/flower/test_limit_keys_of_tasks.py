@@ -3,11 +3,8 @@
 import pytest
 
 from outbox_core import DurableTask, Limit
-from tests.flower.test_routes import app, flower, kit, loaded  # noqa: F401 - fixtures
-from tests.flower.test_tree import PAGE, client, documents  # noqa: F401 - fixtures
+from tests.flower.pages import PAGE
 from tests.waiting import wait_until
-
-# ruff: noqa: F811 - the imported fixtures
 
 pytestmark = [pytest.mark.quick, pytest.mark.promise("O13"), pytest.mark.usefixtures("own_limits")]
 

@@ -5,9 +5,8 @@ from playwright.sync_api import expect, sync_playwright
 
 from outbox_core import Limit
 from outbox_core.dev.servers import port_is_open
-from tests.flower.test_browser import CHROMIUM
-from tests.flower.test_questions import confirm, row
-from tests.flower.test_schedules import MARKUP, look
+from tests.flower.browsing import CHROMIUM, confirm, look, row
+from tests.flower.pages import MARKUP
 from tests.tasks.conftest import deploy  # noqa: F401 - a fixture
 from tests.tasks.deployment import free_ports
 from tests.tasks.limited import ledger, prepared

@@ -9,9 +9,8 @@ from celery import chord, group
 from outbox_core import DurableTask, Limit
 from outbox_core.errors import UnreachableError
 from outbox_core.stores.memory.collection import Collection
-from tests.flower.test_routes import BASIC, MARKUP, app, flower, kit, links, loaded  # noqa: F401 - fixtures
-from tests.flower.test_tree import client, documents, text_of  # noqa: F401 - fixtures
-from tests.flower.test_undos import booking
+from tests.flower.documents import booking
+from tests.flower.pages import MARKUP, links, loaded, text_of
 from tests.tasks.conftest import cli  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - fixtures

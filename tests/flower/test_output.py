@@ -9,10 +9,8 @@ from playwright.sync_api import expect
 
 from outbox_core.errors import TransientError
 from tests.flower.documents import Documents
-from tests.flower.test_routes import BASIC, MARKUP, app, flower, loaded  # noqa: F401 - fixtures
-from tests.flower.test_support_browser import look_on_both
-from tests.flower.test_tree import PAGE, client, text_of  # noqa: F401 - a fixture
-from tests.flower.test_tree_browser import page, pytestmark  # noqa: F401 - a fixture, and the markers
+from tests.flower.kit_browser import look_on_both, page, pytestmark  # noqa: F401 - pytest uses them
+from tests.flower.pages import BASIC, MARKUP, PAGE, loaded, text_of
 from tests.waiting import wait_until
 
 # ruff: noqa: F811 - the imported fixtures

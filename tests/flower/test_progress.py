@@ -10,11 +10,8 @@ from celery.exceptions import WorkerLostError
 
 from outbox_core.flower.timeline import Timeline
 from tests.acceptance import browser
-from tests.flower.test_routes import MARKUP, app, flower, kit, loaded  # noqa: F401 - fixtures
-from tests.flower.test_tree import PAGE, client, documents, text_of, tree  # noqa: F401 - fixtures
+from tests.flower.pages import MARKUP, PAGE, loaded, text_of, tree
 from tests.waiting import wait_until
-
-# ruff: noqa: F811 - the imported fixtures
 
 pytestmark = [pytest.mark.promise("O13"), pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")]
 BOX = "document.querySelector({!r})?.getBoundingClientRect().toJSON()"

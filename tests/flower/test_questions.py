@@ -8,10 +8,10 @@ from playwright.sync_api import expect, sync_playwright
 
 from outbox_core.dev.servers import port_is_open
 from tests.acceptance.conftest import stack  # noqa: F401 - a fixture
-from tests.flower.test_browser import CHROMIUM
-from tests.flower.test_routes import LISTS
+from tests.flower.browsing import CHROMIUM, confirm, row
+from tests.flower.pages import LISTS
 from tests.tasks.deployment import free_ports
-from tests.tasks.test_pausing import EVENT_WORDS
+from tests.tasks.wording import EVENT_WORDS
 from tests.waiting import wait_until
 
 pytestmark = [
@@ -45,19 +45,9 @@ def page(stack):  # noqa: F811
     assert problems == []
 
 
-def row(page, table, text):
-    return page.get_by_label(table, exact=True).get_by_role("row").filter(has_text=text)
-
-
 def search(page, text):
     page.get_by_role("searchbox").fill(text)
     page.keyboard.press("Enter")
-
-
-def confirm(page, outcome):
-    page.get_by_label("Reason").fill("asked by support")
-    page.keyboard.press("Enter")
-    expect(page.get_by_role("status")).to_have_text(outcome)
 
 
 def which_task_is_failing_slow_or_backed_up(page):

@@ -1,39 +1,39 @@
 """The Outbox tab's routes and permissions, in a real Flower application on MongoDB."""
 
-import asyncio
 import html
-import queue
 import re
-import threading
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing
 from datetime import timedelta
-from types import SimpleNamespace
 
-import httpx
 import pytest
 from celery import Celery
-from flower.app import Flower
-from flower.options import default_options
 from flower.urls import settings
-from tornado.httpserver import HTTPServer
 from tornado.httputil import HTTPServerRequest
-from tornado.netutil import bind_sockets
 from tornado.web import create_signed_value
 
-from outbox_core import DefinitiveError, DurableTask, Match, install
+from outbox_core import install
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.settings import Settings
-from outbox_core.testing import OutboxTest
+from tests.flower.pages import (
+    BASIC,
+    LISTS,
+    MARKUP,
+    PAGES,
+    TOKEN,
+    final_response,
+    form_of,
+    links,
+    loaded,
+    post,
+    serving,
+    submit,
+)
 from tests.harness.lifecycle import begun, tell_many
-from tests.simulation.play import run_whole
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("O13")
-EVENT_PAGES = ["/events", "/dead", "/subscriptions", "/consumers"]
-LISTS = ["", "/tasks", "/errors", "/workflows", "/workers", "/schedules", "/limits", "/pauses", *EVENT_PAGES]
-PAGES = [*LISTS, "/progress", "/action?do=replay-all", "/action?do=retry-tasks"]
 ROUTES = [
     "/subscription?id=s&tenant=acme",
     *PAGES,
@@ -47,131 +47,12 @@ ROUTES = [
     "/static/outbox.js",
 ]
 PAUSE = {"do": "pause", "kind": "tenant", "tenant": "acme", "why": "a <b> & c"}
-BASIC = {"basic_auth": ["ann:pass:word"]}
-TOKEN = "a" * 32
-MARKUP = "<img src=x onerror=alert(1)>"
-
-
-@contextmanager
-def serving(app, **options):
-    (listener,) = bind_sockets(0, "127.0.0.1")
-    port = listener.getsockname()[1]
-    started = queue.Queue()
-    options = SimpleNamespace(**{**default_options.as_dict(), "address": "127.0.0.1", **options})
-
-    async def serve():
-        flower = Flower(capp=app, options=options, **settings)
-        server = HTTPServer(flower)
-        server.add_socket(listener)
-        stop = asyncio.Event()
-        started.put((asyncio.get_running_loop(), stop))
-        await stop.wait()
-        server.stop()
-        await server.close_all_connections()
-        if tab := getattr(flower, "outbox_tab", None):
-            tab.pages.shutdown()
-            tab.probes.shutdown()
-            tab._counting.shutdown()
-
-    thread = threading.Thread(target=lambda: asyncio.run(serve()))
-    thread.start()
-    loop, stop = started.get(timeout=30)
-    auth = ("ann", "pass:word") if options.basic_auth else None
-    try:
-        with httpx.Client(
-            base_url=f"http://127.0.0.1:{port}", auth=auth, cookies={"_xsrf": TOKEN}, timeout=90
-        ) as client:
-            yield client
-    finally:
-        loop.call_soon_threadsafe(stop.set)
-        thread.join()
-
-
-@pytest.fixture
-def app(mongo_server, mongo_harness):
-    app = Celery(broker="memory://", backend="cache+memory://", set_as_current=False)
-    with closing(install(app, Settings(mongo_url=mongo_server.url, mongo_db=mongo_harness.database.name, hints=False))):
-        yield app
-
-
-@pytest.fixture
-def flower(app):
-    with ExitStack() as stack:
-        yield lambda **options: stack.enter_context(serving(app, **options))
-
-
-@pytest.fixture
-def fail(app, mongo_harness):
-    """Make dead letters whose text has markup and secrets."""
-
-    def bot(*_, **__):
-        raise DefinitiveError(f"{MARKUP} redis://user:hunter2@host")
-
-    def make(tenant, count=1):
-        arguments = {"url": "https://example.com/hunter2", "note": MARKUP}
-        app.outbox.subscribe(tenant, "s", "mail", vars=arguments, types=[MARKUP])
-        app.outbox.append_many(tenant, [{"type": MARKUP, "data": {"user": {"password": "hunter2"}, MARKUP: 1}}] * count)
-        app.outbox.drain_tenant(tenant)
-        run_whole(app.outbox.tenant(tenant), mongo_harness.runtime({"mail": bot}))
-
-    return make
-
-
-@pytest.fixture
-def kit(app):
-    with OutboxTest(app=app, bots={}) as test:
-        yield test
-
-
-@pytest.fixture
-def failed_call(app, kit):
-    @app.task(name="confirm", base=DurableTask, on=Match(types=["order.placed"]), shared=False)
-    def confirm(event):
-        raise KeyError(event["type"])
-
-    app.outbox.declare_subscriptions()
-    data = {"order": 17, "note": "long " * 100, "city": "Oslo"}
-    app.outbox.publish("order.placed", data, subject="order-17", event_id="placed")
-    app.outbox.publish("order.plcaed", {}, event_id="misspelt")
-    kit.drain_and_run_all()
-    (call,) = app.outbox.find_tasks(state="failed")
-    return call
-
-
-def final_response(client, url):
-    """Return the response once the page has stopped counting or working."""
-    pages = []
-    wait_until(lambda: pages.append(client.get(url)) or 'data-refresh="1"' not in pages[-1].text)
-    return pages[-1]
-
-
-def loaded(client, url):
-    response = final_response(client, url)
-    assert response.status_code == 200, (url, response.text[-900:])
-    return response.text
-
-
-def links(page, text):
-    return [html.unescape(url) for url in re.findall(rf'href="([^"]+)"[^>]*>{text}<', page)]
 
 
 def shape(url):
     """Return a link without what only sorts or filters the pages of tasks, which have hundreds of combinations."""
     url = re.sub(r"[?&]scope=\w+", "", url)
     return re.sub(r"(/outbox(?:/tasks)?)\?.*|(do=\w+-tasks)&(?!id=).*", r"\1\2", url)
-
-
-def post(client, fields, **options):
-    return client.post("/outbox/action", data={"_xsrf": TOKEN, **fields}, **options)
-
-
-def form_of(client, url):
-    hidden = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', loaded(client, url))
-    return {"why": "fixed", **{name: html.unescape(value) for name, value in hidden}}
-
-
-def submit(client, form):
-    return loaded(client, post(client, form).headers["location"])
 
 
 def test_every_page_renders_when_empty_and_flower_links_to_the_tab(flower):

@@ -1,25 +1,17 @@
 """The pages of schedules in Chromium, on a real worker."""
 
-import os
-
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from outbox_core.dev.servers import port_is_open
-from tests.flower.test_browser import CHROMIUM
-from tests.flower.test_questions import confirm, row
+from tests.flower.browsing import CHROMIUM, confirm, look, row
+from tests.flower.pages import MARKUP
 from tests.tasks.conftest import deploy  # noqa: F401 - a fixture
 from tests.tasks.deployment import free_ports
-from tests.tasks.periodic.test_periodic_workers import prepared
+from tests.tasks.periodic.entries import prepared
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")]
-MARKUP = "<img src=x onerror=alert(1)>"
-
-
-def look(page, name):
-    if folder := os.environ.get("OUTBOX_TEST_SCREENSHOTS"):
-        page.screenshot(path=f"{folder}/{name}.png", full_page=True)
 
 
 def test_an_operator_finds_a_failing_schedule_and_pauses_runs_and_resumes_it(deploy):  # noqa: F811

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from outbox_core.dev.servers import HOST, port_is_open
-from tests.acceptance.test_broker_faults import stopped
+from tests.acceptance.processes import stopped
 from tests.cluster.proxy import Proxy, ProxyThread
 from tests.tasks.conftest import deploy  # noqa: F401 - a fixture
 from tests.tasks.deployment import free_ports

@@ -3,8 +3,8 @@
 from playwright.sync_api import expect
 
 from tests.acceptance.conftest import stack  # noqa: F401 - a fixture
-from tests.flower.test_one_view import click, look, page, pytestmark  # noqa: F401 - a fixture and the markers
-from tests.flower.test_questions import confirm, row
+from tests.flower.browsing import confirm, row
+from tests.flower.workers_browser import click, look, page, pytestmark  # noqa: F401 - pytest uses them
 from tests.waiting import wait_until
 
 

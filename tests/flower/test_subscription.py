@@ -7,7 +7,7 @@ from playwright.sync_api import expect, sync_playwright
 
 from outbox_core.dev.servers import port_is_open
 from outbox_core.events.endpoints import endpoint_key
-from tests.flower.test_browser import CHROMIUM
+from tests.flower.browsing import CHROMIUM
 from tests.tasks.deployment import deployment, free_ports
 from tests.waiting import wait_until
 from tests.webhook.servers import VARIABLES, Endpoints

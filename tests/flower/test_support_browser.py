@@ -2,20 +2,11 @@
 
 from playwright.sync_api import expect
 
-from tests.flower.test_questions import row
-from tests.flower.test_routes import MARKUP, app, flower  # noqa: F401 - fixtures
-from tests.flower.test_tree_browser import documents, look, page, pytestmark  # noqa: F401 - fixtures
+from tests.flower.browsing import row
+from tests.flower.kit_browser import DESKTOP, PHONES, documents, look_on_both, page, pytestmark  # noqa: F401 - pytest uses them
+from tests.flower.pages import MARKUP
 
 # ruff: noqa: F811 - the imported fixtures
-
-DESKTOP = {"width": 1_200, "height": 700}
-PHONES = [{"width": 390, "height": 844}, {"width": 360, "height": 640}]
-
-
-def look_on_both(page, name):
-    for device, size in (("phone", PHONES[0]), ("desktop", DESKTOP)):
-        page.set_viewport_size(size)
-        look(page, f"{name}-{device}")
 
 
 def without_scripts(page, base_url, size):

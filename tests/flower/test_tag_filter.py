@@ -4,11 +4,7 @@ import pytest
 
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.tag_filter import tags_in, tags_text
-from tests.flower.test_routes import MARKUP, app, flower, form_of, kit, links, loaded, submit  # noqa: F401 - fixtures
-from tests.flower.test_tasks import listed
-from tests.flower.test_tree import client, documents  # noqa: F401 - fixtures
-
-# ruff: noqa: F811 - the imported fixtures
+from tests.flower.pages import MARKUP, form_of, links, listed, loaded, submit
 
 pytestmark = pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
 VALUES = ["42", "42 ", " 42", "42\n", "42 plan=pro", '"42"', "a\\b,c&d#e", "\x1b[2J\u202e", "Zoë", MARKUP, "=" * 128]

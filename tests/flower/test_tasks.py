@@ -16,37 +16,24 @@ from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.flower import display
 from outbox_core.tasks.canvas import batches
-from tests.flower.test_routes import (  # noqa: F401 - fixtures
-    BASIC,
-    EVENT_PAGES,
-    MARKUP,
-    app,
-    failed_call,
-    flower,
-    form_of,
-    kit,
-    links,
-    loaded,
-    post,
-    submit,
-)
+from tests.flower.pages import BASIC, EVENT_PAGES, MARKUP, form_of, links, listed, loaded, post, submit
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("O13")
 
 
 @pytest.fixture
-def outbox(app):  # noqa: F811
+def outbox(app):
     return app.outbox
 
 
 @pytest.fixture
-def celery_app(app):  # noqa: F811
+def celery_app(app):
     return app
 
 
 @pytest.fixture
-def client(flower):  # noqa: F811
+def client(flower):
     return flower(**BASIC)
 
 
@@ -57,10 +44,6 @@ def send(outbox):
         outbox.enqueue(NewTask(tenant_id=tenant, task_id=task_id, bot_id=name, message=message, due=due, queue=queue))
 
     return enqueue
-
-
-def listed(page):
-    return sorted(re.findall(r'class="outbox-id">([^<]+)', page))
 
 
 def states(outbox):
@@ -153,7 +136,7 @@ def test_no_page_waits_for_a_slow_count(client, outbox, send, monkeypatch):
         ("schedules", "outbox_core.flower.schedule_pages.failing_schedules"),
     ],
 )
-def test_a_page_reloads_until_it_has_its_counts(flower, monkeypatch, page, read):  # noqa: F811
+def test_a_page_reloads_until_it_has_its_counts(flower, monkeypatch, page, read):
     client = flower(auto_refresh=False)
     finish = threading.Event()
     monkeypatch.setattr(read, lambda _: finish.wait(60) and [])
@@ -245,7 +228,7 @@ def test_a_retry_keeps_steps_unless_it_is_from_the_start(client, outbox, send, m
     assert (states(outbox), len(outbox.task("a").explanation.steps)) == ({"a": "waiting"}, steps)
 
 
-def test_cancelling_a_failed_call_does_not_count_as_a_retry(client, outbox, failed_call):  # noqa: F811
+def test_cancelling_a_failed_call_does_not_count_as_a_retry(client, outbox, failed_call):
     submit(client, form_of(client, "/outbox/action?do=discard-all"))
     task = outbox.task(failed_call.task_id).task
     assert (task.state, task.retries) == ("cancelled", 0)
@@ -263,7 +246,7 @@ def test_the_link_in_flowers_own_menu_keeps_the_tenant(client):
     assert 'href="/outbox?tenant=acme" class="nav-link active"' in loaded(client, "/outbox/tasks?tenant=acme")
 
 
-def test_only_an_operator_is_offered_the_actions_that_apply(flower, client, send):  # noqa: F811
+def test_only_an_operator_is_offered_the_actions_that_apply(flower, client, send):
     send("a")
     offered = [re.findall(r"do=(\w+)-tasks", loaded(one, "/outbox/task?id=a")) for one in (client, flower())]
     assert offered == [["cancel"], []]

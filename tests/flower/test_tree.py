@@ -1,6 +1,5 @@
 """The tree of a workflow on a task's page, and the list of a group's members."""
 
-import html
 import re
 from contextlib import suppress
 
@@ -9,46 +8,13 @@ from celery import chain, group
 
 from outbox_core import DurableTask
 from tests.flower.documents import OPERATOR, Documents
-from tests.flower.test_routes import (  # noqa: F401 - fixtures
-    BASIC,
-    MARKUP,
-    app,
-    flower,
-    form_of,
-    kit,
-    links,
-    loaded,
-    submit,
-)
+from tests.flower.pages import MARKUP, PAGE, form_of, links, loaded, submit, text_of, tree
 
 pytestmark = [
     pytest.mark.quick,
     pytest.mark.promise("O13"),
     pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning"),
 ]
-PAGE = "/outbox/task?id=one"
-
-
-@pytest.fixture
-def documents(app, kit):  # noqa: F811
-    return Documents(app, kit)
-
-
-@pytest.fixture
-def client(documents, flower):  # noqa: F811, ARG001 - Flower serves the kit's store
-    return flower(**BASIC)
-
-
-def text_of(markup):
-    cells = re.sub(r"</(td|div|dt)>", " ", re.sub(r"<time.*?</time>", "TIME", markup))
-    return " ".join(html.unescape(re.sub(r"<[^>]+>", "", cells)).split())
-
-
-def tree(client, url=PAGE):
-    """Return the indented text of each row, without its duration."""
-    page = re.sub(r'<td class="outbox-took".*?</td>', "", loaded(client, url), flags=re.DOTALL)
-    rows = re.findall(r"<tr data-kind=[^>]*--depth: (\d+)[^>]*>(.*?)</tr>", page, re.DOTALL)
-    return ["  " * int(depth) + text_of(cells) for depth, cells in rows]
 
 
 @pytest.mark.long
@@ -229,7 +195,7 @@ def test_bad_input_to_the_members_page_gets_an_error_page(client):
 
 
 @pytest.mark.long
-def test_only_a_held_task_offers_to_accept_its_changes(client, flower, documents):  # noqa: F811
+def test_only_a_held_task_offers_to_accept_its_changes(client, flower, documents):
     documents.start(documents.reviewing)
     assert links(loaded(client, PAGE), "Accept changes") == []
     documents.release(documents.paying)
@@ -242,7 +208,7 @@ def test_only_a_held_task_offers_to_accept_its_changes(client, flower, documents
     assert documents.state() == "succeeded"
 
 
-def test_a_skipped_wait_and_the_steps_that_were_not_reached_are_marked(app, kit, flower):  # noqa: F811
+def test_a_skipped_wait_and_the_steps_that_were_not_reached_are_marked(app, kit, flower):
     Documents(app, kit, allow=["workflow-changed"]).skip_review()
     client = flower()
     assert "A run skipped the wait review," in text_of(loaded(client, PAGE))

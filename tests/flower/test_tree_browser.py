@@ -1,24 +1,16 @@
 """The tree of a workflow, a held task and the width of a phone, in Chromium."""
 
-import os
+# ruff: noqa: F811 - the fixtures are imported
+
 import re
 import threading
-from datetime import UTC, datetime
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
-from outbox_core.testing import OutboxTest
-from tests.flower.documents import Documents
-from tests.flower.test_browser import CHROMIUM
-from tests.flower.test_questions import confirm, row
-from tests.flower.test_routes import BASIC, app, flower  # noqa: F401 - fixtures
+from tests.flower.browsing import confirm, row
+from tests.flower.kit_browser import documents, look, page, pytestmark  # noqa: F401 - pytest uses them
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
-    pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning"),
-]
 MAX_TREE_HEIGHT = 800
 OFF_SCREEN = """selector => [...document.querySelectorAll(selector)].filter((element) => {
   const box = element.getBoundingClientRect();
@@ -35,33 +27,6 @@ MANUAL_RELOADS = """{
     document.documentElement.dataset.pauses = ++pauses;
   };
 }"""
-
-
-@pytest.fixture
-def documents(app):  # noqa: F811
-    with OutboxTest(app=app, bots={}, start=datetime.now(UTC)) as kit:
-        yield Documents(app, kit)
-
-
-@pytest.fixture
-def page(documents, flower):  # noqa: F811, ARG001 - Flower serves the kit's store
-    url = str(flower(**BASIC).base_url)
-    problems = []
-    expect.set_options(timeout=15_000)
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=CHROMIUM) as browser:
-        login = {"username": "ann", "password": "pass:word"}
-        opened = browser.new_page(base_url=url, http_credentials=login, viewport={"width": 1_200, "height": 700})
-        opened.on("pageerror", lambda error: problems.append(str(error)))
-        yield opened
-    assert problems == []
-
-
-def look(page, name):
-    page.wait_for_load_state()
-    assert page.evaluate("document.documentElement.scrollWidth") == page.viewport_size["width"]
-    if folder := os.environ.get("OUTBOX_TEST_SCREENSHOTS"):
-        page.evaluate("scrollTo({top: 0, behavior: 'instant'})")
-        page.screenshot(path=f"{folder}/{name}.png", full_page=True, animations="disabled")
 
 
 def tree_height(page):

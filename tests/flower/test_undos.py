@@ -8,11 +8,8 @@ import pytest
 from outbox_core import DurableTask
 from outbox_core.cli.workflow import workflow_lines
 from outbox_core.operations.masking import for_display
-from tests.flower.documents import OPERATOR
-from tests.flower.test_routes import MARKUP, app, flower, form_of, kit, links, loaded, submit  # noqa: F401 - fixtures
-from tests.flower.test_tree import PAGE, client, documents, text_of, tree  # noqa: F401 - fixtures
-
-# ruff: noqa: F811 - the imported fixtures
+from tests.flower.documents import OPERATOR, booking
+from tests.flower.pages import MARKUP, PAGE, form_of, links, loaded, submit, text_of, tree
 
 pytestmark = [
     pytest.mark.quick,
@@ -20,16 +17,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning"),
 ]
 CANCEL = "/outbox/action?do=cancel-tasks&id=one"
-
-
-def booking(documents, then=lambda step: step.wait_for("go"), **options):
-    def code(step):
-        for name in ("room", "car"):
-            step.add_undo(name, documents.translate.si(name), **options)
-            step.run(name, str, name)
-        then(step)
-
-    return code
 
 
 def states(documents):

@@ -6,22 +6,8 @@ import re
 import pytest
 
 from outbox_core import DurableTask
-from tests.flower.test_routes import (  # noqa: F401 - fixtures
-    BASIC,
-    LISTS,
-    app,
-    fail,
-    failed_call,
-    flower,
-    form_of,
-    kit,
-    links,
-    loaded,
-    submit,
-)
+from tests.flower.pages import BASIC, LISTS, form_of, links, loaded, submit
 from tests.harness.lifecycle import begun, tell_many
-
-# ruff: noqa: F811 - fixtures
 
 
 def text_of(client, path):

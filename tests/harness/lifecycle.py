@@ -81,3 +81,16 @@ def row(store: TenantStore, consumer_id: str = "cache") -> Consumer:
 def codes(store: TenantStore) -> list[str]:
     """Return what was audited, the oldest first, without the prefix that all of it has."""
     return [one.code.rpartition(":")[2] for one in reversed(store.audit.rows())]
+
+
+def parked(store: TenantStore, count: int = 1, consumer_id: str = "cache") -> tuple[Lease, list[str]]:
+    """Have a consumer begin and park its first events; return its lease and the events' ids."""
+    if store.stream.head() < count:
+        tell_many(store, count)
+    taken = begun(store, consumer_id)
+    entries = store.stream.read_after(0, count).entries
+    for entry in entries:
+        assert store.consumers.dead_letter(
+            taken, entry, read=entry.sequence - 1, attempts=10, failure_class="ConnectionRefusedError"
+        )
+    return taken, [entry.event_id for entry in entries]

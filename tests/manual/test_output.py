@@ -10,6 +10,7 @@ import pytest
 
 from tests.manual.answer_service import MARKUP
 from tests.manual.programs import ROOT, programs_of
+from tests.manual.streams import answer_with
 from tests.tasks.deployment import deployment, free_ports
 
 pytestmark = pytest.mark.long
@@ -73,15 +74,6 @@ def await_text(page, *paragraphs):
     """Wait until the page has exactly these paragraphs, of which the last is the status."""
     shown = "JSON.stringify([...document.querySelectorAll('p')].map(one => one.textContent))"
     page.wait_for_function(f"wanted => {shown} === JSON.stringify(wanted)", arg=list(paragraphs))
-
-
-def answer_with(page, *statuses):
-    """Answer the next requests for a stream as a proxy would. Return the statuses that are left."""
-    left = list(statuses)
-    page.route(
-        re.compile("/(output|events)"), lambda route: route.fulfill(status=left.pop(0)) if left else route.fallback()
-    )
-    return left
 
 
 def read(run, user=42, last_event_id=None):

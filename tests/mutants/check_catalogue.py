@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from types import CodeType
 
@@ -22,6 +23,13 @@ def program(code: CodeType) -> list[object]:
     return [code.co_code, code.co_names, code.co_varnames, inner]
 
 
+def source_of_tests(file: Path) -> str:
+    """Return a test file's text, with that of the modules from which it imports all its tests."""
+    text = file.read_text("utf-8")
+    modules = re.findall(r"^from (\S+) import \*", text, re.MULTILINE)
+    return text + "".join((ROOT / f"{module.replace('.', '/')}.py").read_text("utf-8") for module in modules)
+
+
 @each
 def test_a_mutant_applies_in_one_place_and_changes_the_code(mutant: Mutant) -> None:
     text = (ROOT / mutant.file).read_text("utf-8")
@@ -32,7 +40,7 @@ def test_a_mutant_applies_in_one_place_and_changes_the_code(mutant: Mutant) -> N
 def test_mutants_name_tests_that_exist() -> None:
     named = {test for mutant in MUTANTS for test in mutant.tests}
     assert all(mutant.tests for mutant in MUTANTS)
-    defined = {file: (ROOT / file).read_text("utf-8") for file in {test.partition("::")[0] for test in named}}
+    defined = {file: source_of_tests(ROOT / file) for file in {test.partition("::")[0] for test in named}}
     for test in named:
         file, _, name = test.partition("::")
         assert f"def {name.partition('[')[0]}" in defined[file], test

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.events.test_backfill_again import command  # noqa: F401 - a fixture
+from tests.events.conftest import command  # noqa: F401 - pytest uses it
 from tests.harness.workers import report
 from tests.simulation.workers.services import simulated_site
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -12,48 +11,22 @@ from outbox_core.admin.dead_letters import REPAIRED
 from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.ids import join_key
 from outbox_core.errors import TransientError, UnclearCommitError
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.audit.report import Repair
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls
+from tests.operations.missing_rows import E1, E2, SAID, gone, pending
 from tests.simulation.audited import lived_before
 from tests.simulation.play import append, drain_whole, run_whole
 
 if TYPE_CHECKING:
-    from outbox_core.events.bots import Run
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.audit.report import AuditReport
     from tests.harness.base import Harness
 
 
-SAID = OperatorRequest(by="ann", why="rows are gone", operation="op-1")
-E1, E2 = "acme|e1|s", "acme|e2|s"
-
-
 def repaired(harness: Harness, said: OperatorRequest = SAID) -> AuditReport:
     return repair_tenant(harness.acme, harness.runtime(), said)
-
-
-def pending(harness: Harness, *event_ids: str) -> tuple[Runtime, Counter[str]]:
-    """Leave a pending launch for each event; return surroundings, and what counts the runs of their bot."""
-    ran: Counter[str] = Counter()
-
-    def bot(run: Run) -> None:
-        ran[run.event.event_id] += 1
-
-    runtime = harness.runtime({"bot": bot})
-    add_subscription(harness.acme, subscription("s"))
-    append(harness.acme, runtime, *event_ids)
-    drain_whole(harness.acme, runtime)
-    harness.hints.sent.clear()
-    return runtime, ran
-
-
-def gone(harness: Harness, *effect_ids: str) -> None:
-    for effect_id in effect_ids:
-        harness.remove_raw("trigger_effects", effect_id)
 
 
 @pytest.mark.promise("O03")

@@ -12,7 +12,7 @@ from outbox_core.common.limits import DONE_TTL, Limits
 from outbox_core.lifecycle.ticks import prune_audit
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.settings import Settings, load_settings
-from tests.operations.test_audit_repair import E1, SAID, gone, pending
+from tests.operations.missing_rows import E1, SAID, gone, pending
 
 pytestmark = pytest.mark.promise("O15")
 DAY = timedelta(days=1)

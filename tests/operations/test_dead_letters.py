@@ -42,11 +42,11 @@ from outbox_core.operations.replay import RateLimiter, rematch_event
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Fault, FaultyStore, When, transient_at, with_calls
+from tests.harness.lifecycle import parked
 from tests.harness.twin import TwinHarness
 from tests.simulation.audited import OVERSIZED
 from tests.simulation.observing import Cache, observer, poll_to_rest, watched
 from tests.simulation.play import append, drain_whole, rows_of, run_whole, until_all_settled
-from tests.stores.conformance.test_dead_letters import parked
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,7 +11,7 @@ from outbox_core.operations import listing as timeline
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 from tests.harness.examples import claim
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 
 OPERATOR = {"by": "me", "why": "test"}
 

@@ -7,14 +7,14 @@ import pytest
 
 from outbox_core import InvalidInputError
 from outbox_core.engine.model.workers import WorkerReport
-from tests.operations.test_find_tasks import DAY, OPERATOR, ids, outbox, outbox_on, put, row  # noqa: F401 - fixtures
-from tests.stores.mongo.test_query_plans import profiled
+from tests.operations.rows import DAY, OPERATOR, ids, outbox_on, row
+from tests.stores.mongo.profiling import profiled
 
 pytestmark = pytest.mark.promise("O12")
 
 
 @pytest.fixture
-def failures(harness, put):  # noqa: F811
+def failures(harness, put):
     start = harness.now() - DAY
     down = {"error_class": "OSError", "error_at": "shop.py:5", "last_error": "OSError: down"}
     for number in range(3):
@@ -33,7 +33,7 @@ def causes(query, **options):
     return [(one.name, one.error, one.error_at, one.failed, one.retrying) for one in query.errors(**options).groups]
 
 
-def test_failed_and_retrying_tasks_are_grouped_by_name_class_and_place(outbox, failures):  # noqa: F811
+def test_failed_and_retrying_tasks_are_grouped_by_name_class_and_place(outbox, failures):
     assert causes(outbox.find_tasks()) == [
         ("shop.ship", "OSError", "shop.py:5", 3, 1),
         ("shop.pack", "OSError", "shop.py:5", 1, 0),
@@ -49,7 +49,7 @@ def test_failed_and_retrying_tasks_are_grouped_by_name_class_and_place(outbox, f
 
 
 @pytest.mark.usefixtures("failures")
-def test_each_group_selects_exactly_its_tasks(outbox):  # noqa: F811
+def test_each_group_selects_exactly_its_tasks(outbox):
     for group in outbox.find_tasks().errors().groups:
         query = outbox.find_tasks(name=group.name, error=group.error, error_at=group.error_at)
         assert len(ids(query)) == group.count
@@ -60,7 +60,7 @@ def test_each_group_selects_exactly_its_tasks(outbox):  # noqa: F811
 @pytest.mark.parametrize(
     "terms", [{"error": ""}, {"error": "a\nb"}, {"error_at": 5}, {"error": "E", "state": "running"}]
 )
-def test_an_invalid_error_filter_is_refused(outbox, terms):  # noqa: F811
+def test_an_invalid_error_filter_is_refused(outbox, terms):
     with pytest.raises(InvalidInputError):
         outbox.find_tasks(**terms)
 
@@ -79,7 +79,7 @@ def test_grouping_reads_only_index_keys_and_a_rare_error_only_its_own(mongo_harn
         assert 0 < sum(command.get("docsExamined", 0) for command in commands) < 10
 
 
-def test_a_search_matches_a_name_and_value_exactly_and_finds_ids(outbox, put):  # noqa: F811
+def test_a_search_matches_a_name_and_value_exactly_and_finds_ids(outbox, put):
     order = "3f2b8c1e-7a4d-4e9b-b6c5-0d1e2f3a4b5c"
     values = {"17": 17, "text": "17", "170": 170, "17.5": 17.5, "17a": "17a", "city": "New York"}
     values["uuid"] = {"__type__": "uuid", "__value__": {"hex": order.replace("-", "")}}
@@ -104,7 +104,7 @@ def test_a_search_matches_a_name_and_value_exactly_and_finds_ids(outbox, put):  
 
 
 @pytest.mark.parametrize(("ordinary", "running"), [(0, ["a0", "a1", "old"]), (1, ["a0", "old"])])
-def test_only_as_many_claims_as_a_worker_has_processes_are_running(harness, outbox, put, ordinary, running):  # noqa: F811
+def test_only_as_many_claims_as_a_worker_has_processes_are_running(harness, outbox, put, ordinary, running):
     own = {"name": "w", "queues": ["celery"], "default_queue": "celery", "tasks": [], "pool": "prefork"}
     harness.store.workers.record(WorkerReport(worker_id="w", concurrency=2, running=2, ordinary=ordinary, **own))
     now = harness.now()

@@ -7,25 +7,11 @@ from itertools import cycle, islice
 import pytest
 
 from outbox_core import InvalidInputError
-from outbox_core.common.tags import tag_entries
 from outbox_core.operations.tasks.searching import parse_tags
 from outbox_core.stores.codec.tag_indexes import TAG_INDEXES
 from outbox_core.tasks.states import TaskState
 from tests.harness.workers import report
-from tests.operations.test_find_tasks import DAY, OPERATOR, ids, outbox, outbox_on, row  # noqa: F401
-from tests.stores.mongo.test_query_plans import profiled
-
-DONE = {"state": "done", "outcome": "delivered"}
-FAILED = {"state": "failed", "error_class": "OSError", "error_at": "a.py:1"}
-USER = {"user": 42}
-
-
-def inherited(**tags):
-    return {"tags": tag_entries(tags)}
-
-
-def given(**tags):
-    return {"tags": [*tag_entries(tags), *tag_entries(tags, top=True)]}
+from tests.operations.rows import DAY, DONE, FAILED, OPERATOR, USER, given, ids, inherited, keys_read, outbox_on, row
 
 
 def sample_calls(now):
@@ -63,7 +49,7 @@ SELECTIONS = [
 
 
 @pytest.mark.usefixtures("calls")
-def test_tags_combine_with_the_other_terms(outbox):  # noqa: F811
+def test_tags_combine_with_the_other_terms(outbox):
     for terms, expected in SELECTIONS:
         assert ids(outbox.find_tasks(**terms)) == expected, terms
     for tags, failed in [(USER, 1), ({"plan": "pro"}, 2), ({"plan": "pro", "user": 420}, 1)]:
@@ -84,7 +70,7 @@ def test_tags_select_the_same_before_their_index_is_built(mongo_harness):
 
 
 @pytest.mark.usefixtures("calls")
-def test_a_change_by_tag_spares_other_users_and_tenants(outbox):  # noqa: F811
+def test_a_change_by_tag_spares_other_users_and_tenants(outbox):
     assert outbox.find_tasks(tags=USER, tenant="default").change("cancel", **OPERATOR).settled == 1
     assert ids(outbox.find_tasks(state="cancelled")) == ["top"]
     assert outbox.find_tasks(tags=USER).change("retry", **OPERATOR).settled == 1
@@ -114,12 +100,12 @@ def test_a_cancellation_by_tag_finds_the_calls_whose_state_changes_meanwhile(mon
 @pytest.mark.parametrize(
     "terms", [{"top": True}, {"tags": {}}, {"tags": "user=42"}, {"tags": {"user": None}}, {"tags": {"^user": "42"}}]
 )
-def test_an_invalid_filter_is_refused(outbox, terms):  # noqa: F811
+def test_an_invalid_filter_is_refused(outbox, terms):
     with pytest.raises(InvalidInputError, match="tag"):
         outbox.find_tasks(**terms)
 
 
-def test_ids_and_tags_are_not_combined(outbox):  # noqa: F811
+def test_ids_and_tags_are_not_combined(outbox):
     with pytest.raises(InvalidInputError, match="not both"):
         outbox.find_tasks("top", tags=USER)
 
@@ -130,13 +116,6 @@ def test_tags_are_read_from_text():
     for texts in (["user"], ["user=1", "user=2"]):
         with pytest.raises(InvalidInputError, match="tag: 'user'"):
             parse_tags(texts)
-
-
-def keys_read(harness, read):
-    commands = []
-    with profiled(harness.database, commands):
-        result = read()
-    return result, sum(command.get("keysExamined", 0) for command in commands)
 
 
 def test_a_page_for_one_tag_reads_under_200_keys(mongo_harness):
@@ -207,7 +186,7 @@ def test_a_page_for_one_tag_reads_under_200_keys_whether_its_state_is_rare_or_co
 
 
 @pytest.mark.parametrize(("state", "sign"), [("waiting", -1), ("scheduled", 1)])
-def test_the_pages_of_a_tag_have_each_waiting_or_scheduled_call_once_by_due_time(harness, outbox, state, sign):  # noqa: F811
+def test_the_pages_of_a_tag_have_each_waiting_or_scheduled_call_once_by_due_time(harness, outbox, state, sign):
     now = harness.now()
     due = {f"c{number}": now + sign * DAY * (1 + number % 3) for number in range(9)}
     for name, at in due.items():
@@ -248,14 +227,14 @@ def test_only_a_tags_page_shows_prefetched_calls_as_running_and_only_among_many_
     assert reader.find_tasks(tags=USER).change("cancel", **OPERATOR, dry_run=True).settled == claims - 2
 
 
-def test_each_state_selects_its_tagged_tasks(harness, outbox):  # noqa: F811
+def test_each_state_selects_its_tagged_tasks(harness, outbox):
     for state, kinds in fields_by_state(harness.now()).items():
         for number, kind in enumerate(kinds):
             harness.put_raw("trigger_effects", row(harness.now(), f"{state}{number}", **given(user="42"), **kind))
         assert ids(outbox.find_tasks(tags=USER, state=state)) == [f"{state}{number}" for number in range(len(kinds))]
 
 
-def test_the_state_blocked_leaves_out_a_tags_other_waiting_calls(harness, outbox):  # noqa: F811
+def test_the_state_blocked_leaves_out_a_tags_other_waiting_calls(harness, outbox):
     for name, state in {"first": "pending", "second": "blocked"}.items():
         harness.put_raw("trigger_effects", row(harness.now(), name, **given(user="42"), state=state))
     assert ids(outbox.find_tasks(tags=USER, state="blocked")) == ["second"]

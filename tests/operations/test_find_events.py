@@ -8,18 +8,16 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import InvalidInputError, Match, install
-from outbox_core.events.append import new_event
 from outbox_core.events.matching import effects_for_event
 from outbox_core.events.model import Horizon
-from outbox_core.events.staged_events import staging_calls
 from outbox_core.operations.doctor import Doctor
 from outbox_core.operations.events import query, reading
+from tests.operations.rows import WAITING, stage
 
 pytestmark = pytest.mark.promise("E61")
 
 WHO = {"by": "ada", "why": "test"}
 UNMATCHED = "no subscription matched"
-WAITING = "waiting for a worker to match it"
 
 
 @pytest.fixture
@@ -38,11 +36,6 @@ def paged(found, limit):
     while pages[-1].next_after:
         pages.append(found.page(after=pages[-1].next_after, limit=limit))
     return [(event.tenant_id, event.event_id) for page in pages for event in page.events]
-
-
-def stage(outbox, tenant, *event_ids):
-    events = [new_event(outbox.runtime.entropy, type="order.placed", event_id=one) for one in event_ids]
-    outbox.tenant(tenant).staged.add(staging_calls(tenant, outbox.runtime, events))
 
 
 def expire(outbox, *collections):

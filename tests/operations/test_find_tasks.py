@@ -5,40 +5,12 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core import InvalidInputError, Outbox
-from outbox_core.engine.model.effect import NewTask
-from outbox_core.engine.store.effects_codec import task_document
+from outbox_core import InvalidInputError
 from outbox_core.errors import EffectNotFoundError
 from outbox_core.operations.tasks import query, reading
 from outbox_core.tasks.states import TaskState
-from outbox_core.wiring import ProcessResources
-from tests.stores.mongo.test_query_plans import profiled
-
-OPERATOR = {"by": "ann", "why": "test", "rate": 100_000}
-DAY = timedelta(days=1)
-
-
-@pytest.fixture
-def outbox(harness):
-    return outbox_on(harness)
-
-
-def outbox_on(harness):
-    outbox = Outbox.from_settings()
-    outbox._resources.swap(ProcessResources(harness.store, harness.runtime(), None, None))
-    return outbox
-
-
-def row(now, task_id, *args, tenant="default", name="shop.ship", kwargs=None, **fields):
-    message = json.dumps({"args": args, "kwargs": kwargs or {}, "root_id": "17"})
-    task = NewTask(tenant_id=tenant, task_id=str(task_id), bot_id=name, message=message)
-    return {**task_document(task, now - DAY, (), 0), **fields}
-
-
-@pytest.fixture
-def put(harness):
-    now = harness.now()
-    return lambda *args, **fields: harness.put_raw("trigger_effects", row(now, *args, **fields))
+from tests.operations.rows import DAY, OPERATOR, ids, outbox_on, row
+from tests.stores.mongo.profiling import profiled
 
 
 @pytest.fixture
@@ -56,10 +28,6 @@ def every_state(harness, put):
     put("failed", state="failed", attempts=1, last_error="OSError: down")
     put("succeeded", state="done", outcome="delivered")
     put("cancelled", state="done", outcome="revoked")
-
-
-def ids(tasks):
-    return sorted(task.task_id for task in tasks)
 
 
 @pytest.mark.usefixtures("every_state")

@@ -6,12 +6,11 @@ from datetime import timedelta
 import pytest
 
 from outbox_core.operations.tasks.workflow import listing
-from tests.operations.test_find_by_tag import DONE, FAILED, USER, given, inherited
-from tests.operations.test_find_tasks import DAY, outbox, put  # noqa: F401
+from tests.operations.rows import DAY, DONE, FAILED, USER, given, inherited
 
 
 @pytest.fixture
-def call(harness, put):  # noqa: F811
+def call(harness, put):
     """Store a task of the workflow `root`. Each one has changed later than the one before."""
     times = (harness.now() - DAY + timedelta(seconds=number) for number in range(1_000))
 
@@ -27,7 +26,7 @@ def listed(page):
     return [(one.first.task_id, one.task.task_id) for one in page.workflows]
 
 
-def test_a_search_lists_the_calls_that_began_the_workflows(outbox, put, call):  # noqa: F811
+def test_a_search_lists_the_calls_that_began_the_workflows(outbox, put, call):
     call("ended", "ended", "agent", **given(user="42"), **DONE)
     call("open", "open", "agent", **given(user="42"), waits_for="wait_for:ok")
     call("tool", "open", "tool", **inherited(user="42"), **DONE)
@@ -47,14 +46,14 @@ def test_a_search_lists_the_calls_that_began_the_workflows(outbox, put, call):  
         assert listed(outbox.find_workflows(**terms)) == expected, terms
 
 
-def test_a_workflow_whose_first_call_is_not_stored_is_listed_under_its_earliest_task(outbox, call):  # noqa: F811
+def test_a_workflow_whose_first_call_is_not_stored_is_listed_under_its_earliest_task(outbox, call):
     call("early", "ordinary", "agent", waits_for="call:tool")
     call("late", "ordinary", "tool", **FAILED)
     assert listed(outbox.find_workflows(name="agent")) == [("early", "late")]
 
 
 @pytest.mark.parametrize("seconds", [0, 60])
-def test_pages_of_a_search_have_each_workflow_once(outbox, call, monkeypatch, seconds):  # noqa: F811
+def test_pages_of_a_search_have_each_workflow_once(outbox, call, monkeypatch, seconds):
     monkeypatch.setattr(listing, "SEARCH_S", seconds)
     wanted = [*range(7), 40]
     for number in range(60):

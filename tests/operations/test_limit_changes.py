@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core import Limit, LimitNotFoundError
 from outbox_core.engine.model.flow import Flow
-from tests.engine.limits.test_quotas import Api, call
+from tests.engine.limits.sharing import Api, call
 
 pytestmark = [pytest.mark.promise("F06", "F07"), pytest.mark.usefixtures("own_limits")]
 

@@ -12,8 +12,7 @@ from outbox_core.cli.paging import task_page
 from outbox_core.operations import stats
 from outbox_core.operations.tasks import query, reading
 from outbox_core.operations.tasks.query import TaskQuery
-from tests.operations.test_find_by_tag import DONE, keys_read
-from tests.operations.test_find_tasks import DAY, ids, outbox, outbox_on, put, row  # noqa: F401
+from tests.operations.rows import DAY, DONE, ids, keys_read, outbox_on, row
 
 AWKWARD = 'note=it\'s $(a) "b" = c'
 
@@ -92,7 +91,7 @@ def test_commands_select_by_tag_and_refuse_bad_ones(cli):
     assert sorted(listed(cli("tasks", "list", "--state", "cancelled", "--json"))) == ["t0", "t10", "t20"]
 
 
-def test_pages_of_a_name_have_its_done_and_unfinished_tasks_in_order(harness, outbox, put):  # noqa: F811
+def test_pages_of_a_name_have_its_done_and_unfinished_tasks_in_order(harness, outbox, put):
     start = harness.now() - DAY
     for number in range(12):
         put(number, name="rare", updated_at=start + timedelta(seconds=number), **(DONE if number % 3 else {}))
@@ -120,7 +119,7 @@ def test_a_name_is_found_without_reading_other_tasks_once_its_index_is_built(mon
         mongo_harness.store.maintenance.ensure_schema()
 
 
-def test_stats_count_only_the_latest_done_calls_and_all_others(harness, put, monkeypatch):  # noqa: F811
+def test_stats_count_only_the_latest_done_calls_and_all_others(harness, put, monkeypatch):
     now = harness.now()
     put("old", state="done", outcome="revoked", done_at=now - DAY)
     for number in range(4):

@@ -8,8 +8,9 @@ import pytest
 from celery import group
 
 from outbox_core.operations.doctor import Doctor
-from tests.flower.test_routes import BASIC, MARKUP, loaded, serving, submit
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.flower.pages import BASIC, MARKUP, loaded, serving, submit
+from tests.operations.flows import start
+from tests.tasks.canvas.shop import OPERATOR
 from tests.tasks.flows import Flows
 
 pytestmark = pytest.mark.promise("T13")
@@ -20,12 +21,6 @@ HUSH = "hunter2-hunter2"
 @pytest.fixture
 def flows(app):
     return Flows(app)
-
-
-def start(flows, body, **options):
-    result = flows._task("flow", body).apply_async(**options)
-    flows.work()
-    return result
 
 
 def explained(cli, result, *words):

@@ -5,8 +5,7 @@ import pytest
 from outbox_core.engine.model.causes import UNDOING
 from outbox_core.operations.tasks import terminating
 from tests.harness.workers import report as worker_report
-from tests.operations.test_find_by_tag import DONE, USER, given, inherited
-from tests.operations.test_find_tasks import DAY, OPERATOR, ids, outbox_on, row
+from tests.operations.rows import DAY, DONE, OPERATOR, USER, given, ids, inherited, outbox_on, row
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from outbox_core.cli import outbox as commands
 from outbox_core.engine.model import chunks
 from outbox_core.engine.model.effect import STORE_CALLS
 from outbox_core.tasks.canvas import batches
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.tasks.canvas.shop import OPERATOR
 
 
 @pytest.fixture

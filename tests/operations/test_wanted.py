@@ -8,24 +8,17 @@ from click.testing import CliRunner
 
 from outbox_core.cli import outbox as commands
 from outbox_core.errors import TransientError
-from outbox_core.operations.metrics import exported, families
 from outbox_core.operations.task_families import task_families
 from outbox_core.stores.mongo.metrics import MongoMetricsStore
 from outbox_core.telemetry.metrics import Overview
 from outbox_core.telemetry.task_runs import By, Series, TaskMetrics
-from tests.cli.test_metrics import Looking, samples_of
+from tests.cli.scraping import Looking, samples_of
 from tests.harness.upgrading import without_steps
+from tests.operations.gauges import WANTED, values
 
 pytestmark = pytest.mark.promise("O19")
 
 WHO = {"by": "ann", "why": "test"}
-WANTED = "outbox_wanted_processes"
-
-
-def values(outbox, name=WANTED):
-    return [
-        sample.value for family in families(exported(outbox, 20)) for sample in family.samples if sample.name == name
-    ]
 
 
 def send_event(outbox, _task):

@@ -15,7 +15,7 @@ from outbox_core.operations.metrics import exported, families
 from outbox_core.worker.upkeep.ticks import dispatch_slices
 from tests.harness.workers import report
 from tests.operations.parking import WHO, crawler, mongo_crawler  # noqa: F401 - fixtures
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 
 # ruff: noqa: F811 - the imported fixtures
 

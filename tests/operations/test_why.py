@@ -12,7 +12,7 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import AccessDeniedError, EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.results import OutboxBackend
-from tests.engine.dispatch.test_oversight import terminate
+from tests.engine.dispatch.helpers import terminate
 from tests.harness.workers import report
 
 pytestmark = pytest.mark.promise("O02")

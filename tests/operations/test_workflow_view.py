@@ -13,7 +13,7 @@ from celery.exceptions import Ignore
 from outbox_core.cli.workflow import workflow_lines
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.workflow import reading
-from tests.tasks.canvas.test_canvas import OPERATOR, Shop
+from tests.tasks.canvas.shop import OPERATOR, Shop
 from tests.waiting import wait_until
 
 

@@ -23,9 +23,9 @@ from redis.retry import Retry
 
 from outbox_core.dev import EmbeddedRedis
 from outbox_core.dev.servers import HOST, port_is_open
+from tests.acceptance.redis_servers import Sentinel
 from tests.acceptance.stack import refusing_port
-from tests.acceptance.test_broker_urls import Sentinel
-from tests.deploy.test_redis_faults import Relay
+from tests.deploy.relay import Relay
 from tests.waiting import wait_until
 
 REPLY_DELAY_S = 2

@@ -9,7 +9,7 @@ from kombu.exceptions import OperationalError
 from tests.parity.workload import GATE, RETRY, RUN, WAITING, notes
 from tests.tasks.deployment import Deployment
 from tests.waiting import wait_until
-from tests.worker.test_silent_broker import append
+from tests.worker.silent_broker import append
 
 ORDINARY_CALLS_IN_A_ROUND = 5
 POOL_PROCESSES = ORDINARY_CALLS_IN_A_ROUND + 2

@@ -15,7 +15,7 @@ from pymongo.errors import CollectionInvalid, OperationFailure
 
 from outbox_core.cli import outbox as commands
 from outbox_core.common.scanning import showing_scans
-from tests.flower.test_routes import TOKEN, form_of
+from tests.flower.pages import TOKEN, form_of
 from tests.waiting import wait_until
 
 WORKER = "an idle worker"

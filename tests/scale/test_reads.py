@@ -11,7 +11,7 @@ import pytest
 
 from outbox_core.cli import outbox as commands
 from outbox_core.flower import _ROUTES
-from tests.flower.test_routes import BASIC, serving
+from tests.flower.pages import BASIC, serving
 from tests.harness.on_mongo import MongoHarness
 from tests.scale import history, shop
 from tests.scale.cases import CASES, NOT_RUN

@@ -14,7 +14,8 @@ from outbox_core.common.scanning import note_scanned
 from outbox_core.engine.mongo.errors import as_outbox_error
 from outbox_core.operations.tasks.query import TaskQuery
 from tests.cluster.failpoints import blocked, failing, refused
-from tests.flower.test_routes import BASIC, app, flower, loaded, post  # noqa: F401 - fixtures
+from tests.flower.conftest import app, flower  # noqa: F401 - pytest uses them
+from tests.flower.pages import BASIC, loaded, post
 from tests.waiting import wait_until
 
 TIME_LIMIT = refused(50)

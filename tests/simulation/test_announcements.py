@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.simulation.test_workers import COMMANDS, delays_s, send
+from tests.simulation.disturbing import COMMANDS, delays_s, send
 from tests.simulation.workers.application import TENANTS
 from tests.simulation.workers.server import Chances
 from tests.simulation.workers.simulation import simulated

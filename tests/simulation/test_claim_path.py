@@ -13,44 +13,18 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.events.bots import Bot
 from outbox_core.operations.tasks.data import Retention
 from tests.harness.workers import report
-from tests.simulation.test_workers import send
+from tests.simulation.disturbing import send
+from tests.simulation.driving import OPERATOR, OPTIONS, define, run_until
 from tests.simulation.workers.simulation import simulated
 from tests.tiers import seeds
 
 pytestmark = pytest.mark.promise("E57")
-
-OPERATOR = {"by": "ann", "why": "test"}
-OPTIONS = {
-    "plain": {},
-    "paused": {},
-    "rate": {"rate_limit": "1000/s"},
-    "narrow": {"concurrency": 2},
-    "each": {"concurrency": 1, "per_tenant": True},
-    "keyed": {"ordering_key": lambda: "key"},
-    "batch": {"batch": Batch(size=2, wait=0)},
-}
-
-
-def define(simulation, name, seconds=0.1, **options):
-    def work(_calls=None):
-        with simulation.application.noted(seconds=0):
-            simulation.scheduler.sleep(seconds)
-
-    return simulation.app.task(work, name=name, shared=False, **(options or OPTIONS[name]))
 
 
 def store_unknown(simulation, count, message="{}", first=0):
     ids = (f"gone-{number}" for number in range(first, first + count))
     calls = [NewTask(tenant_id="acme", task_id=one, bot_id="gone", message=message) for one in ids]
     simulation.outbox.tenant("acme").effects.enqueue(calls)
-
-
-def run_until(simulation, condition, seconds=30):
-    for _ in range(10 * seconds):
-        simulation.scheduler.run_for(0.1)
-        if condition():
-            return
-    pytest.fail(f"not reached: {Counter((row['bot_id'], row['state']) for row in simulation.rows())}")
 
 
 @pytest.mark.long

@@ -5,8 +5,8 @@ import pytest
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.errors import TransientError
 from outbox_core.operations import handover
+from tests.simulation.driving import change_pause
 from tests.simulation.workers.services import OPTIONS, simulated_site
-from tests.simulation.workers.threads import Process
 
 pytestmark = [pytest.mark.promise("E54"), pytest.mark.long]
 
@@ -172,12 +172,6 @@ def test_a_killed_call_stays_with_its_task_if_several_take_over_its_event(site):
     site.start({"send": set(), "mail": {"placed"}, "text": {"placed"}})
     site.run_for(150)
     assert site.tasks_of(event_id) == ["send", "send"]
-
-
-def change_pause(site, change, name):
-    if name:
-        site.simulation.scheduler.spawn(Process("operator"), lambda: change(name, by="ann", why="a test"))
-        site.run_for(5)
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 
-from tests.simulation.test_claim_path import OPERATOR, define, run_until
-from tests.simulation.test_workers import delays_s, send
+from tests.simulation.disturbing import delays_s, send
+from tests.simulation.driving import OPERATOR, define, run_until
 from tests.simulation.workers.application import TENANTS
 from tests.simulation.workers.simulation import simulated
 from tests.tiers import seeds

@@ -12,7 +12,7 @@ import pytest
 from outbox_core.engine.dispatch.claimer import Claimer
 from outbox_core.engine.limits.choice import choose
 from outbox_core.engine.model.effect import DueEffect
-from tests.simulation.test_workers import interleave
+from tests.simulation.disturbing import interleave
 from tests.simulation.workers.loads import Calls, Figures, Load
 from tests.simulation.workers.server import Chances
 from tests.tiers import seeds

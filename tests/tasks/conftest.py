@@ -12,6 +12,7 @@ from click.testing import CliRunner
 
 from outbox_core import DurableTask
 from outbox_core.cli import outbox as commands
+from outbox_core.operations.tasks.data import Retention
 from outbox_core.testing import OutboxTest
 from tests.harness.apps import installed
 from tests.tasks.deployment import deployment, published
@@ -98,3 +99,19 @@ def cli(app):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(type(app.outbox), "close", lambda _: None)
         yield run
+
+
+@pytest.fixture
+def later(app, kit):
+    """Let time pass with a worker's checks, and return the documents of the application's tasks by name."""
+
+    def wait(duration, keep_failed=None):
+        kit.run_for(duration)
+        retention = Retention(app.outbox.store, app.outbox.runtime, keep_failed)
+        while not retention.step():
+            pass
+        kit.run_for("2m")
+        rows = kit.outbox.twin.storage.documents("trigger_effects").values()
+        return {row["bot_id"]: row for row in rows if row["kind"] == "task" and "outbox." not in row["bot_id"]}
+
+    return wait

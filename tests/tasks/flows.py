@@ -1,6 +1,6 @@
 """Helpers for tasks with steps."""
 
-from tests.tasks.canvas.test_canvas import Shop
+from tests.tasks.canvas.shop import Shop
 
 
 class Flows(Shop):

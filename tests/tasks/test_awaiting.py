@@ -18,7 +18,7 @@ from outbox_core.common.limits import Limits
 from outbox_core.engine.run.coroutines import run_coroutine
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 
 pytestmark = pytest.mark.promise("T22")
 

@@ -5,7 +5,7 @@ from celery import chord
 from celery.exceptions import ChordError, TaskRevokedError
 
 from outbox_core.engine.model.workers import WorkerReport
-from tests.operations.test_operating_steps import start
+from tests.operations.flows import start
 
 pytestmark = pytest.mark.promise("O12")
 WHY = ("--why", "test")

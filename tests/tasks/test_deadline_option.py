@@ -11,15 +11,14 @@ from outbox_core import Batch, InvalidInputError, OutboxWarning
 from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_PASSED, Deadline
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.store.sweep_codec import UNDO_MISSED, deadline_passed
-from outbox_core.operations.tasks.sweeping import PAGE, sweep_tasks
+from outbox_core.operations.tasks.sweeping import PAGE
 from outbox_core.tasks.sql.rows import decode_row, encode_row
 from outbox_core.worker.upkeep.sweeper import Sweeper
+from tests.tasks.deadlines import HOUR, effects, pass_deadlines, sweep
 from tests.tasks.steps.releases import OPERATOR
-from tests.tasks.undo.test_undo import DeclinedError, Trips, raising
+from tests.tasks.undo.trips import DeclinedError, Trips, raising
 
 pytestmark = pytest.mark.promise("T33")
-
-HOUR = timedelta(hours=1)
 
 
 @pytest.fixture
@@ -32,21 +31,8 @@ def timed_trips(timed):
     return Trips(timed)
 
 
-def effects(app):
-    return app.outbox.store.database["trigger_effects"]
-
-
 def state(app, result):
     return str(app.outbox.task(result.id).task.state)
-
-
-def sweep(app, **options):
-    return sweep_tasks(app.outbox.store, app.outbox.runtime, **options)
-
-
-def pass_deadlines(app):
-    at = app.outbox.store.maintenance.now() - HOUR
-    effects(app).update_many({DEADLINE_AT: {"$exists": True}}, {"$set": {DEADLINE_AT: at}})
 
 
 def waiting(trips, **options):

@@ -5,7 +5,7 @@ from celery import Task
 
 from outbox_core import Batch, DurableTask, Match, OutboxWarning, StrictModeError, install
 from tests.checks.named import services
-from tests.tasks.test_tags import EIGHT, GIVEN, INHERITED, INVALID, USER, define, documents, entries
+from tests.tasks.tagging import EIGHT, GIVEN, INHERITED, INVALID, USER, define, documents, entries
 
 pytestmark = pytest.mark.promise("T36")
 

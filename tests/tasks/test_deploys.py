@@ -1,7 +1,6 @@
 """The guides to changing a task or a workflow beside an old worker, and the way back to plain Celery."""
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -10,6 +9,7 @@ from collections import Counter
 import pytest
 
 from tests.acceptance.stack import ROOT
+from tests.tasks.releases import examples_of, release
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T26")
@@ -53,12 +53,6 @@ def send(first):
 
 app.conf.beat_schedule = {"tick": {"task": tick.name, "schedule": 1, "args": ["entry"]}}
 """
-
-
-def release(shop, code):
-    head = "from celery import Celery, chord\nfrom outbox_core import install\nfrom tests.tasks.shop import note\n"
-    head += f"app = Celery('shop', broker={shop.redis.url!r}, backend={shop.redis.url!r})\n"
-    (shop.folder / "tasks.py").write_text(f"{head}app.conf.folder = {str(shop.folder)!r}\n{code}")
 
 
 def python(shop, *words):
@@ -129,10 +123,6 @@ rate = lambda document: 0.7
 ask_reviewer = lambda document: None
 bill = lambda document: note(app.current_task, document)
 """
-
-
-def examples_of(page):
-    return re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/how-to" / page).read_text())
 
 
 def test_the_guide_releases_a_changed_workflow(deploy):

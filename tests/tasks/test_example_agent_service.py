@@ -17,7 +17,7 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from examples.agent_service.fake_model import FakeModel
 from tests.manual.programs import ROOT, programs_of
-from tests.manual.test_output import answer_with
+from tests.manual.streams import answer_with
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 

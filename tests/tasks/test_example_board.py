@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from tests.acceptance.stack import ROOT
-from tests.manual.test_output import answer_with
+from tests.manual.streams import answer_with
 from tests.tasks.deployment import deployment, free_ports
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("L27")]

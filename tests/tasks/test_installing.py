@@ -17,7 +17,7 @@ from outbox_core.errors import UnreachableError
 from outbox_core.settings import Settings
 from outbox_core.tasks import api
 from outbox_core.testing import OutboxTest
-from tests.tasks.canvas.test_canvas import Shop
+from tests.tasks.canvas.shop import Shop
 from tests.tasks.deployment import published
 
 pytestmark = pytest.mark.promise("T03")

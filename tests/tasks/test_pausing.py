@@ -7,11 +7,11 @@ from celery import chord
 
 from outbox_core.cli import outbox as commands
 from outbox_core.engine.model.workers import WorkerReport
+from tests.tasks.wording import EVENT_WORDS
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("O09")
 WHY = ("--why", "test")
-EVENT_WORDS = re.compile(r"\b(bots?|effects?|drain\w*|letters?|lettered|replay\w*|sweep)\b|#task", re.IGNORECASE)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from kombu.exceptions import EncodeError
 from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
 from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError
 from outbox_core.testing import OutboxTest
-from tests.tasks.canvas.test_canvas import OPERATOR, Shop
+from tests.tasks.canvas.shop import OPERATOR, Shop
 from tests.tasks.deployment import pids
 from tests.waiting import wait_until
 

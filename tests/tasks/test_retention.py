@@ -6,26 +6,9 @@ import pytest
 from celery import chord
 
 from outbox_core import ConfigurationError, DurableTask, Match
-from outbox_core.operations.tasks.data import Retention
 from outbox_core.settings import parse_settings
 
 pytestmark = pytest.mark.promise("T25")
-
-
-@pytest.fixture
-def later(app, kit):
-    """Let time pass with a worker's checks, and return the documents of the application's tasks by name."""
-
-    def wait(duration, keep_failed=None):
-        kit.run_for(duration)
-        retention = Retention(app.outbox.store, app.outbox.runtime, keep_failed)
-        while not retention.step():
-            pass
-        kit.run_for("2m")
-        rows = kit.outbox.twin.storage.documents("trigger_effects").values()
-        return {row["bot_id"]: row for row in rows if row["kind"] == "task" and "outbox." not in row["bot_id"]}
-
-    return wait
 
 
 def define(app, name, function=lambda *_: None, **options):

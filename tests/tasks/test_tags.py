@@ -19,34 +19,13 @@ from outbox_core.tasks.sql.relay import store_rows
 from outbox_core.tasks.sql.rows import SqlRow, encode_calls
 from tests.checks.named import services
 from tests.tasks.steps.releases import OPERATOR
+from tests.tasks.tagging import EIGHT, GIVEN, INHERITED, INVALID, USER, define, documents, entries
 
 pytestmark = pytest.mark.promise("T36")
-
-USER = {"user": 42}
-GIVEN = {"user=42", "^user=42"}
-INHERITED = {"user=42"}
-EIGHT = {f"key{number}": number for number in range(8)}
 
 
 class Plan(StrEnum):
     PRO = "pro"
-
-
-def define(app, name, function=lambda *_: None, **options):
-    return app.task(name=name, **options)(function)
-
-
-def documents(app, **query):
-    return list(app.outbox.store.database["trigger_effects"].find({"kind": "task", **query}))
-
-
-def entries(app):
-    """Return the entries of the application's calls, by task. The calls of one task must agree."""
-    found = {}
-    for one in documents(app):
-        if not one["bot_id"].startswith("outbox."):
-            assert found.setdefault(one["bot_id"], set(one.get(TAGS, ()))) == set(one.get(TAGS, ()))
-    return found
 
 
 def change(app, action, *results):
@@ -73,13 +52,6 @@ def test_a_call_without_tags_lacks_the_field(app):
     task.delay()
     task.apply_async(tags={})
     assert [(TAGS in one, one["trace"]) for one in documents(app)] == [(False, {})] * 2
-
-
-INVALID = [
-    {**EIGHT, "ninth": 9},
-    *({key: 1} for key in ("", "a b", "a=b", "^a", "a\n", "k" * 65, 1)),
-    *({"user": value} for value in ("", "v" * 129, None, True, 1.5, ["a"], {"$ne": 1}, 10**200)),
-]
 
 
 @pytest.mark.long_variants

@@ -11,7 +11,6 @@ from outbox_core.engine.store.chunks import CHUNKS
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.schema import STEPS
 from tests.tasks.steps.releases import OPERATOR
-from tests.tasks.test_retention import later  # noqa: F401 - a fixture
 from tests.tiers import seeds
 
 pytestmark = pytest.mark.promise("T36")
@@ -112,7 +111,7 @@ def run_to_an_end(shop, kind, wait):
 
 @pytest.mark.long_variants
 @pytest.mark.parametrize("kind", KINDS)
-def test_no_tag_remains_after_a_short_retention(app, later, kind):  # noqa: F811 - the fixture
+def test_no_tag_remains_after_a_short_retention(app, later, kind):
     shop = Shop(app, keep_for="1h")
     run_to_an_end(shop, kind, later)
     later("1h")
@@ -136,7 +135,7 @@ def test_a_failed_chord_loses_its_tags_with_its_tasks_after_the_default_retentio
 
 @pytest.mark.long_variants
 @pytest.mark.parametrize("kind", KINDS)
-def test_no_tag_remains_after_an_erasure(app, later, kind):  # noqa: F811 - the fixture
+def test_no_tag_remains_after_an_erasure(app, later, kind):
     shop = Shop(app)
     run_to_an_end(shop, kind, later)
     report = app.outbox.find_tasks(tags=TAGS).change("erase", **OPERATOR)
@@ -145,7 +144,7 @@ def test_no_tag_remains_after_an_erasure(app, later, kind):  # noqa: F811 - the 
 
 @pytest.mark.long_variants
 @pytest.mark.parametrize("kind", FAILED)
-def test_a_failed_chord_keeps_its_body_and_tags_for_a_retry(app, later, kind):  # noqa: F811 - the fixture
+def test_a_failed_chord_keeps_its_body_and_tags_for_a_retry(app, later, kind):
     shop = Shop(app, keep_for="1h")
     getattr(shop, kind)()
     for _ in range(3):
@@ -161,7 +160,7 @@ def test_a_failed_chord_keeps_its_body_and_tags_for_a_retry(app, later, kind):  
 
 
 @pytest.mark.parametrize("seed", seeds(quick=0, long=12, soak=100))
-def test_any_failed_canvas_can_be_retried_after_its_other_tasks_have_expired(app, later, seed):  # noqa: F811 - the fixture
+def test_any_failed_canvas_can_be_retried_after_its_other_tasks_have_expired(app, later, seed):
     shop = Shop(app, keep_for="1h")
     choose = random.Random(seed).choice  # noqa: S311 - a repeatable choice
     members = [shop.any_canvas(choose, choose([2, 3])) for _ in range(2)]

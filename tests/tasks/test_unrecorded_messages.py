@@ -7,10 +7,10 @@ from collections import Counter
 import pytest
 import redis
 
-from tests.tasks.sending.test_silent_sending import RETRIED_S, ordinary, prepare, stored  # noqa: F401 - a fixture
-from tests.tasks.sending.test_slow_sending import full
+from tests.tasks.sending.broker_faults import RETRIED_S, full, ordinary, stored
+from tests.tasks.sending.conftest import prepare  # noqa: F401 - pytest uses it
 from tests.waiting import wait_until
-from tests.worker.test_silent_broker import append, ordinary_runs
+from tests.worker.silent_broker import append, ordinary_runs
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 

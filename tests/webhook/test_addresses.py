@@ -1,25 +1,20 @@
 """A delivery tries its host's other addresses, but only until it has begun to send its request."""
 
-import select
 import socket
 import ssl
 import threading
-from contextlib import suppress
-from socketserver import BaseRequestHandler
 
 import httpcore
 import pytest
 
 from outbox_core.webhook.connections import Proxy, ssl_context
 from outbox_core.webhook.sending import NotDeliveredError, Target, send
+from tests.webhook.gateway import FIRST, SECOND, TUNNEL, Gateway
 from tests.webhook.servers import QuietHandler, Server
-from tests.webhook.test_webhook import certified  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.promise("E72")
 
-FIRST, SECOND = "127.0.0.2", "127.0.0.1"
 CONNECT_S = 0.2
-TUNNEL = b"HTTP/1.1 200 OK\r\n\r\n"
 
 
 class Receiver(QuietHandler):
@@ -27,27 +22,6 @@ class Receiver(QuietHandler):
         self.server.requests.append(self.rfile.read(int(self.headers["content-length"])))
         self.server.closing.wait(self.server.delay_s)
         self.answer(204)
-
-
-class Gateway(BaseRequestHandler):
-    """A proxy. For an address in `server.faults`, it calls that function, and continues only if it returns True."""
-
-    def handle(self):
-        address, _, port = self.request.recv(4096).split()[1].decode().partition(":")
-        self.server.requests.append(address)
-        with suppress(OSError):
-            if self.server.faults.get(address, lambda _: True)(self.request):
-                self.request.sendall(TUNNEL)
-                self.relay(int(port))
-
-    def relay(self, port):
-        with socket.create_connection((SECOND, port)) as upstream:
-            peers = {self.request: upstream, upstream: self.request}
-            while True:
-                source = select.select(list(peers), [], [])[0][0]
-                if not (data := source.recv(65536)):
-                    return
-                peers[source].sendall(data)
 
 
 def stay_silent(client):

@@ -10,7 +10,7 @@ from outbox_core.events.endpoints import endpoint_key
 from outbox_core.events.launching import read_context
 from outbox_core.events.store import Backlog
 from outbox_core.stores.mongo.admin import MongoRestore
-from tests.engine.run.test_slice import owed
+from tests.engine.run.owed import owed
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, materialize, run_record, said, settle_claim
 from tests.tasks.deployment import deployment

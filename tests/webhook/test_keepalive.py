@@ -16,9 +16,8 @@ from outbox_core.webhook import keepalive, sending
 from outbox_core.webhook.connections import Proxy, ssl_context
 from outbox_core.webhook.sending import NotDeliveredError, Target, send
 from tests.waiting import wait_until
+from tests.webhook.gateway import Gateway
 from tests.webhook.servers import QuietHandler, Server
-from tests.webhook.test_addresses import Gateway
-from tests.webhook.test_webhook import certified  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.promise("E72")
 

@@ -12,7 +12,6 @@ from outbox_core.settings import load_settings
 from outbox_core.webhook.connections import Proxy, ssl_context
 from outbox_core.webhook.sending import NotDeliveredError, Target, send
 from tests.webhook.servers import PROXY_LOGIN, Endpoints
-from tests.webhook.test_webhook import certified  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.promise("E72")
 

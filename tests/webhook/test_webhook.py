@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
-import hmac
 import json
 import logging
-import shutil
 import socket
 import ssl
-import subprocess
 import threading
 import time
 from collections import Counter
-from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
@@ -36,9 +29,10 @@ from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.simulation.play import drain_whole, run_whole, until_all_settled
 from tests.waiting import awake, wait_until
+from tests.webhook.receiver import HANG_UP, KEY, OLD_SECRET, SECRET, Receiver
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
     from outbox_core.feature_runtime import Runtime
@@ -46,81 +40,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.quick
 
-KEY, OLD_KEY = b"k" * 32, b"o" * 24
-SECRET, OLD_SECRET = ("whsec_" + base64.b64encode(key).decode() for key in (KEY, OLD_KEY))
-HANG_UP = 0
 GENEROUS_S = 60
-
-
-@dataclass
-class Receiver:
-    """Verifies what it is sent by the rules, by hand, and answers what it is told to, 204 where it is told nothing."""
-
-    answers: list[tuple[int, dict[str, str]]] = field(default_factory=list)
-    posts: list[tuple[dict[str, str], bytes]] = field(default_factory=list)
-    accepted: list[str] = field(default_factory=list)
-    refused: int = 0
-    body: bytes = b""
-    address: str = "127.0.0.1"
-    port: int = 0
-
-    def __post_init__(self) -> None:
-        receiver = self
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_POST(self) -> None:
-                receiver.take(self)
-
-            def log_message(self, *_: object) -> None:
-                """Say nothing."""
-
-        self.server = ThreadingHTTPServer((self.address, self.port), Handler)
-        self.port = self.server.server_port
-        self._thread = threading.Thread(target=self.server.serve_forever, kwargs={"poll_interval": 0.02})
-        self._thread.start()
-
-    @property
-    def url(self) -> str:
-        return f"http://127.0.0.1:{self.port}/hooks/path-token?query-token=1"
-
-    def take(self, request: BaseHTTPRequestHandler) -> None:
-        headers = {name.lower(): value for name, value in request.headers.items()}
-        body = request.rfile.read(int(headers["content-length"]))
-        self.posts.append((headers, body))
-        status, more = self.answers.pop(0) if self.answers else (204, {})
-        if not verified(headers, body):
-            self.refused += 1
-            status = 401
-        elif status == HANG_UP or status < 300:
-            self.accepted.append(headers["webhook-id"])
-        if status == HANG_UP:
-            # It took the call, and its answer never arrives.
-            request.close_connection = True
-            return
-        request.send_response(status)
-        for name, value in more.items():
-            request.send_header(name, value)
-        request.send_header("Content-Length", str(0 if status == 204 else len(self.body)))
-        request.end_headers()
-        if status != 204:
-            request.wfile.write(self.body)
-
-    def stop(self) -> None:
-        self.server.shutdown()
-        self._thread.join()
-        self.server.server_close()
-
-
-def verified(headers: Mapping[str, str], body: bytes) -> bool:
-    """Written from the rules, not with the library that signs."""
-    if abs(time.time() - int(headers["webhook-timestamp"])) > 300:
-        return False
-    signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
-    right = base64.b64encode(hmac.new(KEY, signed, hashlib.sha256).digest()).decode()
-    return any(
-        version == "v1" and hmac.compare_digest(signature, right)
-        for version, _, signature in (one.partition(",") for one in headers["webhook-signature"].split(" "))
-    )
 
 
 @pytest.fixture
@@ -535,24 +455,6 @@ def test_no_proxy_of_the_environment_is_used(monkeypatch: pytest.MonkeyPatch, re
     target = Target.of(receiver.url, ["127.0.0.0/8"])
     assert send(target, HEADERS, b"{}", connect_s=GENEROUS_S, total_s=GENEROUS_S).status == 401
     assert len(receiver.posts) == 1
-
-
-@pytest.fixture
-def certified(tmp_path: Path) -> tuple[Path, Path]:
-    """A certificate for hooks.test that signs itself, and its key."""
-    openssl = shutil.which("openssl")
-    if openssl is None:
-        pytest.skip("no openssl here to make a certificate with")
-    certificate, key = tmp_path / "certificate.pem", tmp_path / "key.pem"
-    subprocess.run(
-        [
-            *(openssl, "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=hooks.test"),
-            *("-addext", "subjectAltName=DNS:hooks.test", "-keyout", str(key), "-out", str(certificate)),
-        ],
-        check=True,
-        capture_output=True,
-    )
-    return certificate, key
 
 
 @pytest.mark.long

@@ -6,7 +6,7 @@ import pytest
 
 from tests.parity.shutdowns import FINISHED, INTERRUPTED, POOLS, REMAPPED, REMOTE, SOFT, STARTED, add_to
 from tests.waiting import wait_until
-from tests.worker.test_silent_broker import append
+from tests.worker.silent_broker import append
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("T09")]
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.tasks import pool_faults
 from tests.tasks.deployment import pids
-from tests.tasks.running.test_requests import has_ended
+from tests.tasks.processes import has_ended
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("T09")]

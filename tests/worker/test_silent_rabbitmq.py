@@ -10,10 +10,10 @@ from urllib.parse import urlsplit
 import pytest
 
 from outbox_core.common.ids import task_bot_id
-from tests.deploy.test_redis_faults import Relay
+from tests.deploy.relay import Relay
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
-from tests.worker.test_silent_broker import (
+from tests.worker.silent_broker import (
     ORDINARY,
     POOLS,
     SILENT,

@@ -10,8 +10,8 @@ from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from outbox_core.worker.celery.start_checks import check_other_workers
 from tests.harness.apps import installed
+from tests.harness.workers import report
 from tests.tasks.deployment import deployment
-from tests.tasks.test_services import report
 from tests.waiting import wait_until
 
 

@@ -11,7 +11,7 @@ from tests.cluster.proxy import Proxy, ProxyThread, Side
 from tests.tasks.deployment import deployment
 from tests.tasks.limited import CONCURRENCY, ledger, prepared
 from tests.waiting import wait_until
-from tests.worker.test_silent_broker import append
+from tests.worker.silent_broker import append
 
 pytestmark = pytest.mark.long
 

@@ -9,9 +9,9 @@ from outbox_core.engine.dispatch.peers import Peers
 from outbox_core.engine.dispatch.poller import Poller
 from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.store.polling import LimitReads, Polling, _poll_stages
-from tests.engine.dispatch.test_dispatcher import SECOND
-from tests.engine.limits.test_turns import Sharing
-from tests.stores.mongo.test_query_plans import profiled
+from tests.engine.dispatch.helpers import SECOND
+from tests.engine.limits.sharing import Sharing
+from tests.stores.mongo.profiling import profiled
 
 pytestmark = [pytest.mark.promise("F07"), pytest.mark.usefixtures("own_limits")]
 

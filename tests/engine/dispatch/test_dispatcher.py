@@ -3,7 +3,6 @@
 import time
 from contextlib import closing
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -29,12 +28,12 @@ from outbox_core.errors import TransientError
 from outbox_core.events.drain import drain_group, drain_tenant
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.worker.attaching import Features
+from tests.engine.dispatch.helpers import SECOND
 from tests.harness.examples import subscription
 from tests.harness.workers import report
 from tests.simulation.play import append
 
 TASK = SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, transactional=False, run=lambda _: Delivered())
-SECOND = timedelta(seconds=1)
 
 
 def call(task_id, tenant="acme", **options):

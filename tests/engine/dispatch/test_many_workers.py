@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from tests.acceptance.test_scaling import extract_release
+from tests.acceptance.last_release import extract_release
 from tests.tasks.deployment import pids
 from tests.waiting import wait_until
 

@@ -7,23 +7,12 @@ import pytest
 from celery import chord
 from celery.exceptions import ChordError, TaskRevokedError
 
-from outbox_core.admin.operator_request import operator_request
-from outbox_core.events.transaction import retry_transaction
+from tests.engine.dispatch.helpers import terminate
 from tests.tasks.deployment import pids
-from tests.tasks.running.test_requests import has_ended
+from tests.tasks.processes import has_ended
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O12")]
-
-
-def terminate(outbox, task_id, operation="first"):
-    store = outbox.tenant("default")
-    request = operator_request("ann", "it is stuck", operation)
-    return retry_transaction(
-        store,
-        outbox.runtime,
-        lambda opened: store.effects.terminate(opened.transaction, f"default|#task|{task_id}", request),
-    )
 
 
 def test_a_worker_reports_its_start_its_queues_its_load_and_its_shutdown(deploy):

@@ -25,7 +25,7 @@ from outbox_core.engine.run.pool import Duties
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.settle.settler import Settler
 from outbox_core.tasks.sending.storing import enqueue_tasks
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 
 LEASE = timedelta(minutes=1)
 TASK = SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, transactional=False, run=lambda _: Delivered())

@@ -17,10 +17,10 @@ from outbox_core import ContentionError
 from outbox_core.engine.keys.store.staged_codec import decode_staged_call
 from outbox_core.events.drain import Step, drain_batch
 from outbox_core.tasks.sending.staged_calls import relay_staged
-from tests.engine.keys.test_unique import Site
-from tests.events.test_publishing_events import log_of
+from tests.engine.keys.site import Site
+from tests.events.publishing import log_of
 from tests.harness.faults import Death, Fault, FaultyStore, When
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.tasks.canvas.shop import OPERATOR
 
 pytestmark = pytest.mark.promise("T27")
 

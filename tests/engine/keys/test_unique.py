@@ -15,49 +15,13 @@ from pymongo.errors import PyMongoError
 
 from outbox_core import install
 from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError, UnclearCommitError
-from outbox_core.events.transaction import OutboxTransaction, open_transaction
+from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.testing import OutboxTest
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.engine.keys.site import Site
+from tests.tasks.canvas.shop import OPERATOR
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T14")
-
-LEASE = timedelta(seconds=30)
-
-
-class Site:
-    """Defines tasks that record their arguments and return the last one."""
-
-    def __init__(self, app):
-        self.app = app
-        self.outbox = app.outbox
-        self.runs = []
-
-    def task(self, name="sync", during=None, **options):
-        def run(task, *args, **_kwargs):
-            self.runs.append(args)
-            if during:
-                during(task, *args)
-            return args[-1] if args else None
-
-        return self.app.task(name=name, bind=True, shared=False, **{"unique_key": lambda key, *_: key, **options})(run)
-
-    @property
-    def effects(self):
-        return self.outbox.tenant("default").effects
-
-    def work(self, tenant="default", queue=""):
-        while self.outbox.run_slice(tenant, queue=queue).claimed:
-            pass
-
-    def row(self, result):
-        return self.effects.get(f"default|#task|{result.id}")
-
-    def claim(self, limit=10):
-        return self.effects.claim_due(limit, worker="w", lease=LEASE, queue="celery")
-
-    def transaction(self):
-        return open_transaction(self.outbox.tenant("default"), self.outbox.runtime)
 
 
 @pytest.fixture(params=["memory", "mongo"])

@@ -12,7 +12,7 @@ from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.worker.upkeep.ticks import dispatch_slices
 from tests.engine.world import LIMITED, World, first_letter, use_limiter
 from tests.harness.faults import Death, Fault, FaultyStore, When
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 
 HOUR = timedelta(hours=1)
 

@@ -13,43 +13,16 @@ from outbox_core.engine.model.flow import Flow
 from outbox_core.errors import OutboxWarning
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest
+from tests.engine.limits.sharing import START, Api, call
 
 pytestmark = [pytest.mark.promise("F06", "F07"), pytest.mark.usefixtures("own_limits")]
 
 WHO = {"by": "ann", "why": "a test"}
-START = datetime(2030, 1, 1, tzinfo=UTC)
-
-
-class Api:
-    """Defines tasks that note their starts. A call's argument is what it passes to `hold_limit`."""
-
-    def __init__(self, app, kit):
-        self.app, self.kit = app, kit
-        self.starts = []
-
-    def task(self, name, **options):
-        def run(task, *holds):
-            self.starts.append((name, task.tenant, round((self.kit.now - START).total_seconds())))
-            for hold in holds:
-                task.hold_limit(hold)
-
-        return self.app.task(name=name, bind=True, **options)(run)
-
-    def times(self, tenant=None):
-        return [at for _name, owner, at in self.starts if tenant in {None, owner}]
-
-    @property
-    def names(self):
-        return "".join(name for name, *_ in self.starts)
 
 
 @pytest.fixture
 def api(app, kit):
     return Api(app, kit)
-
-
-def call(task, count, **options):
-    return [task.apply_async(**options) for _ in range(count)]
 
 
 @pytest.mark.long

@@ -3,7 +3,6 @@
 import json
 from contextlib import closing
 from datetime import timedelta
-from secrets import token_hex
 from unittest.mock import Mock
 
 import pytest
@@ -21,14 +20,13 @@ from outbox_core.tasks.canvas import batches
 from outbox_core.tasks.canvas.batches import STORE_CALLS
 from outbox_core.tasks.sending import calls
 from outbox_core.worker.upkeep.ticks import repair_undrained
-from tests.engine.workflows.store.test_reruns import change, state
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.engine.model.sizes import BIG, MIB
+from tests.engine.workflows.store.operating import change, state
+from tests.tasks.canvas.shop import OPERATOR
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T19")
-MIB = 1024 * 1024
-BIG = token_hex(200_000)
 
 
 def chunks(app, mongo_harness):

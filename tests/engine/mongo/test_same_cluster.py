@@ -19,8 +19,8 @@ from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
 from outbox_core.engine.mongo import same_cluster
 from outbox_core.tasks.sending.joining import django_transaction
-from tests.deploy.test_shards import Member
-from tests.stores.mongo.test_database_access import admin  # noqa: F401 - a fixture
+from tests.deploy.mongo_servers import Member
+from tests.stores.mongo.conftest import admin  # noqa: F401 - pytest uses it
 from tests.tasks.deployment import free_ports
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("E02")]

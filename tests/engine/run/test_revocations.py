@@ -17,7 +17,7 @@ from outbox_core.tasks.running.stopping import end_lately_revoked
 from outbox_core.tasks.sending.after_commit import PendingRows
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal
 from tests.harness.workers import report
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.tasks.canvas.shop import OPERATOR
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until
 

@@ -27,12 +27,13 @@ from outbox_core.events.bots import Bot
 from outbox_core.events.drain import Step
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.worker.upkeep.ticks import dispatch_slices
+from tests.engine.run.owed import owed
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import append as append_raw
 from tests.harness.examples import claim, done, ids_of, materialize, run_record, settle_claim, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at, with_calls
 from tests.harness.surroundings import SkewedClock
-from tests.simulation.play import append, drain, drain_whole, run_turn, run_whole, until_all_settled
+from tests.simulation.play import drain, drain_whole, run_turn, run_whole, until_all_settled
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -44,16 +45,6 @@ if TYPE_CHECKING:
 
 
 LEASE = timedelta(seconds=60)
-
-
-def owed(harness: Harness, *event_ids: str, **rule: Any) -> list[str]:
-    """Leave one pending row for each event, for the bot `bot`; return their ids."""
-    store, runtime = harness.acme, harness.runtime()
-    if not harness.raw("trigger_subscriptions", tenant_id=ACME):
-        add_subscription(store, subscription("s", **rule))
-    append(store, runtime, *event_ids)
-    drain_whole(store, runtime)
-    return [join_key(ACME, event_id, "s") for event_id in event_ids]
 
 
 def states(harness: Harness) -> dict[str, str]:

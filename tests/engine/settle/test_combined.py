@@ -13,7 +13,7 @@ from outbox_core.engine.settle.starting import Start
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.engine.store.effects_codec import EFFECTS, decode_effect
 from outbox_core.errors import RetryLater
-from tests.engine.workflows.store.test_reruns import state
+from tests.engine.workflows.store.operating import state
 from tests.tasks.flows import Flows
 
 pytestmark = pytest.mark.promise("T04", "T12")

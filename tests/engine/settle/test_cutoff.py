@@ -10,7 +10,7 @@ from outbox_core.engine.run.loop import IDLE, Loop
 from outbox_core.engine.settle.cutoff import Cutoff
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import parse_settings
-from tests.engine.settle.test_recovery import LEASE, Worker
+from tests.engine.settle.worker import LEASE, Worker
 
 pytestmark = pytest.mark.promise("F01", "F03")
 

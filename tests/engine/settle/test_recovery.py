@@ -1,7 +1,5 @@
 """Renewals in one write, forgotten claims, and when a worker may reclaim. Both stores, step by step."""
 
-from contextlib import suppress
-from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -9,55 +7,11 @@ from pymongo.client_session import ClientSession
 
 from outbox_core.engine.model.job import Result
 from outbox_core.engine.model.outcomes import Crashed, Delivered
-from outbox_core.engine.run.jobs import accept_claim
-from outbox_core.engine.settle.held import HeldJobs
-from outbox_core.engine.settle.recovery import Recovery
 from outbox_core.errors import TransientError
-from outbox_core.events.bots import Bot
-from outbox_core.events.subscribing import add_subscription
+from tests.engine.settle.worker import LEASE, Worker
 from tests.harness.base import ACME, OTHER
-from tests.harness.examples import subscription
-from tests.harness.faults import FaultyStore, When, transient_at
-from tests.simulation.play import append, drain_whole
-from tests.stores.mongo.test_query_plans import profiled
-
-LEASE = timedelta(seconds=30)
-
-
-class Worker:
-    def __init__(self, harness, name, *faults):
-        self.harness = harness
-        runtime = harness.runtime({"bot": Bot(bot_id="bot", function=print)}, effect_lease=LEASE)
-        self.runtime = replace(runtime, worker=name)
-        self.store = store = FaultyStore(harness.store, *faults)
-        self.held = HeldJobs(store.tenant, self.runtime, lambda tenant_ids: store.group(tenant_ids).effects)
-        self.recovery = Recovery(harness.store, self.runtime, self.held, lambda: None)
-
-    def claim(self, tenant_id=ACME):
-        """Store an effect and claim it, without holding it."""
-        tenant = self.harness.store.tenant(tenant_id)
-        add_subscription(tenant, subscription("s", tenant=tenant_id))
-        append(tenant, self.runtime, self.harness.entropy.token())
-        drain_whole(tenant, self.runtime)
-        return tenant.effects.claim_due(1, worker=self.runtime.worker, lease=LEASE)
-
-    def accept(self, claim):
-        (job,) = accept_claim(self.store.tenant, self.runtime, self.held, claim, {})
-        return job
-
-    def start(self, tenant_id=ACME):
-        job = self.accept(self.claim(tenant_id))
-        assert self.held.start(job)
-        return job
-
-    def recover_for(self, seconds):
-        while seconds > 0:
-            wait_s = 0.5
-            with suppress(TransientError):
-                wait_s = self.recovery.step()
-            wait_s = min(wait_s + 0.002, seconds)
-            self.harness.advance(timedelta(seconds=wait_s))
-            seconds -= wait_s
+from tests.harness.faults import When, transient_at
+from tests.stores.mongo.profiling import profiled
 
 
 def rows(harness):

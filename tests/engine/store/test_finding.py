@@ -12,7 +12,7 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.pauses.scopes import Unrunnable
 from outbox_core.engine.store.finding import WorkFinder
 from tests.simulation.play import append
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -25,8 +25,7 @@ from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo import dead_pages
 from tests.harness.base import ACME
 from tests.harness.examples import claim, dead_event, materialize, settle_claim
-from tests.harness.lifecycle import LETTERS, register
-from tests.stores.conformance.test_dead_letters import parked
+from tests.harness.lifecycle import LETTERS, parked, register
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -8,7 +8,7 @@ import pytest
 
 from outbox_core.boards.api import Boards
 from tests.harness.base import ACME
-from tests.stores.mongo.test_query_plans import profiled, stages
+from tests.stores.mongo.profiling import profiled, stages
 
 if TYPE_CHECKING:
     from tests.harness.on_mongo import MongoHarness

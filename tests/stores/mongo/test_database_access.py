@@ -5,44 +5,16 @@ from unittest import mock
 
 import pytest
 from click.testing import CliRunner
-from pymongo import MongoClient
 from pymongo.collection import Collection
 from pymongo.errors import BulkWriteError
 
 from outbox_core import Outbox, TransientError
 from outbox_core.cli import outbox as cli
-from outbox_core.dev import EmbeddedMongo
-from outbox_core.dev.servers import START_WITHIN
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot
 from outbox_core.handlers import registry
 from tests.harness.examples import materialize, new_event
-
-
-class AuthenticatedMongo(EmbeddedMongo):
-    """Restarts an initiated replica set with access control."""
-
-    def _prepare(self):
-        key = self.folder / "key"
-        key.write_text("abcdefgh")
-        key.chmod(0o600)
-        self.log.unlink()
-        return [*super()._prepare(), "--keyFile", str(key), "--setParameter", "enableTestCommands=1"]
-
-    def _await_ready(self, process):
-        process.await_ready(lambda: b"writes are now permitted" in self.log.read_bytes(), START_WITHIN)
-
-
-@pytest.fixture
-def admin(tmp_path, monkeypatch):
-    """An administrator's client. The environment names the user `app`, who has only readWrite."""
-    with EmbeddedMongo(tmp_path) as mongo, MongoClient(mongo.url) as client:
-        client.admin.command({"createUser": "root", "pwd": "root", "roles": ["root"]})
-        client.outbox.command({"createUser": "app", "pwd": "app", "roles": ["readWrite"]})
-    with AuthenticatedMongo(tmp_path) as mongo, MongoClient(mongo.url.replace("//", "//root:root@")) as client:
-        monkeypatch.setenv("OUTBOX_MONGO_URL", mongo.url.replace("//", "//app:app@") + "&authSource=outbox")
-        yield client
 
 
 @pytest.mark.long

@@ -12,8 +12,7 @@ from outbox_core.admin.dead_letters import DeadFilter, LetterKind, LetterPositio
 from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.stores.mongo import dead_pages
 from tests.harness.base import ACME
-from tests.stores.mongo.test_operator_plans import examined
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import examined, profiled
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -6,7 +6,6 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -27,11 +26,12 @@ from tests.harness.base import ACME
 from tests.harness.examples import claim, ids_of, materialize, new_event, subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.play import append, cursor_of, drain, drain_whole, rows_of, run_whole, until_all_settled
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.faults import failing
+from tests.stores.mongo.profiling import profiled
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from outbox_core.events.bots import Run
     from outbox_core.events.transaction import OutboxTransaction
@@ -47,17 +47,6 @@ STEPPED_DOWN = {"writeConcernError": {"code": 189, "errmsg": "placed by a test"}
 
 LOST_BEFORE = {"closeConnection": True}
 """The connection closes before the command is looked at."""
-
-
-@contextmanager
-def failing(harness: MongoHarness, command: str, times: int, data: dict[str, Any]) -> Iterator[None]:
-    admin = harness.database.client.admin
-    settings = {"failCommands": [command], **data}
-    admin.command("configureFailPoint", "failCommand", mode={"times": times}, data=settings)
-    try:
-        yield
-    finally:
-        admin.command("configureFailPoint", "failCommand", mode="off")
 
 
 @pytest.mark.promise("E43")

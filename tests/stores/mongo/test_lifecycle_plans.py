@@ -16,7 +16,7 @@ from outbox_core.lifecycle.consumers import LetterState, Start
 from tests.harness.base import ACME
 from tests.harness.lifecycle import AUDIT, CURSORS, LEASE, LETTERS, begun, codes, lease, register, row, tell_many
 from tests.harness.on_mongo import MongoHarness
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -9,7 +9,7 @@ from outbox_core.engine.limits.charges import Key
 from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.store.polling import Polling
 from tests.engine.limits.keyed import Keyed, by_key
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 
 pytestmark = pytest.mark.promise("F06")
 

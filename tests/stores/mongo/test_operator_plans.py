@@ -10,11 +10,9 @@ import pytest
 from outbox_core.engine.model.states import State
 from outbox_core.operations.listing import list_effects
 from tests.harness.base import ACME
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import examined
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
     from tests.harness.on_mongo import MongoHarness
 
 
@@ -65,18 +63,6 @@ def many(mongo_harness: MongoHarness) -> MongoHarness:
         ]
         mongo_harness.database["board_events"].insert_many(events, ordered=False)
     return mongo_harness
-
-
-def examined(harness: MongoHarness, call: Callable[[], object]) -> Sequence[dict[str, Any]]:
-    """Return what the server noted down of each command that read a collection; none went without an index."""
-    found: list[dict[str, Any]] = []
-    with profiled(harness.database, found):
-        call()
-    read = [one for one in found if one.get("planSummary")]
-    assert read
-    assert not [one["planSummary"] for one in read if "COLLSCAN" in one["planSummary"]]
-    assert not [one["planSummary"] for one in read if one.get("hasSortStage")]
-    return read
 
 
 @pytest.mark.promise("O02")

@@ -22,8 +22,7 @@ from tests.harness.base import ACME
 from tests.harness.examples import claim, materialize, new_effect, said, subscription
 from tests.harness.faults import Death
 from tests.simulation.play import append
-from tests.stores.mongo.test_operator_plans import examined
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import examined, profiled
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

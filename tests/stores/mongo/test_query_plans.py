@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -19,29 +18,14 @@ from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, re
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, ids_of, materialize, settle_claim, subscription
 from tests.simulation.play import append, drain, drain_whole, run_whole
+from tests.stores.mongo.profiling import profiled, stages
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from pymongo.database import Database
-
     from outbox_core.engine.model.outcomes import Settlement
     from tests.harness.on_mongo import MongoHarness
 
 LEASE = timedelta(seconds=60)
 LIVE = ["pending", "claimed"]
-
-
-@contextmanager
-def profiled(database: Database[dict[str, Any]], found: list[dict[str, Any]]) -> Iterator[None]:
-    """Collect what the server notes down of each operation of the block."""
-    database.command("profile", 2)
-    try:
-        yield
-    finally:
-        database.command("profile", 0)
-        found.extend(database["system.profile"].find({"ns": {"$not": {"$regex": "system.profile"}}}))
-        database.drop_collection("system.profile")
 
 
 def crowd(harness: MongoHarness, live: int) -> None:
@@ -65,12 +49,6 @@ def crowd(harness: MongoHarness, live: int) -> None:
     ]
     for start in range(0, live, 2_000):
         harness.database["trigger_effects"].insert_many(rows[start : start + 2_000], ordered=False)
-
-
-def stages(plan: dict[str, Any]) -> list[str]:
-    """Return the names of a plan's stages."""
-    inner = [plan["inputStage"]] if "inputStage" in plan else plan.get("inputStages", [])
-    return [plan["stage"], *(name for stage in inner for name in stages(stage))]
 
 
 @pytest.mark.promise("E25")

@@ -6,7 +6,7 @@ import pytest
 from bson.datetime_ms import DatetimeMS
 
 from outbox_core.worker.upkeep.ticks import dispatch_slices
-from tests.stores.mongo.test_query_plans import profiled
+from tests.stores.mongo.profiling import profiled
 
 pytestmark = pytest.mark.promise("E16")
 HOUR = timedelta(hours=1)

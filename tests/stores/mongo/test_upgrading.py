@@ -33,7 +33,6 @@ from tests.harness.upgrading import (
     without_steps,
     write,
 )
-from tests.stores.mongo.test_database_access import admin  # noqa: F401 - a fixture
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("O18")
@@ -216,7 +215,7 @@ def test_it_finishes_under_overlapping_long_transactions(database, said, monkeyp
 
 
 @pytest.mark.long
-def test_a_user_who_may_not_abort_them_finishes_under_overlapping_transactions(admin, said, monkeypatch):  # noqa: F811, ARG001
+def test_a_user_who_may_not_abort_them_finishes_under_overlapping_transactions(admin, said, monkeypatch):  # noqa: ARG001
     monkeypatch.setattr(schema_changes, "PATIENCE_S", 1)
     with closing(Outbox.from_settings()) as outbox:
         outbox.ensure_schema()
@@ -289,7 +288,7 @@ def test_an_index_that_is_being_built_again_is_pending(named_database):
 
 
 @pytest.mark.long
-def test_a_user_who_may_not_see_transactions_gets_a_message_about_the_wait(admin, said):  # noqa: F811
+def test_a_user_who_may_not_see_transactions_gets_a_message_about_the_wait(admin, said):
     with closing(Outbox.from_settings()) as outbox:
         outbox.ensure_schema()
         database = outbox.store.database
@@ -310,7 +309,7 @@ def test_a_user_who_may_not_see_transactions_gets_a_message_about_the_wait(admin
 
 @pytest.mark.long
 @pytest.mark.parametrize("names", [["clusterMonitor", "hostManager"], ["aborter"]])
-def test_the_named_roles_or_actions_may_abort_another_users_transaction(admin, said, names):  # noqa: F811
+def test_the_named_roles_or_actions_may_abort_another_users_transaction(admin, said, names):
     actions = {"resource": {"cluster": True}, "actions": ["inprog", "serverStatus", "killAnySession"]}
     if "aborter" in names:
         admin.admin.command("createRole", "aborter", privileges=[actions], roles=[])

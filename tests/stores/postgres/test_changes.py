@@ -4,7 +4,7 @@ import psycopg
 import pytest
 
 from outbox_core import AccessDeniedError, ConfigurationError
-from tests.stores.postgres.test_observing import catch_up, consumer, record
+from tests.stores.postgres.observing import catch_up, consumer, record
 
 OTHER = """CREATE SCHEMA other; CREATE TABLE other.tasks AS TABLE tasks;
     GRANT USAGE ON SCHEMA other TO app; GRANT ALL ON other.tasks TO app"""

@@ -2,10 +2,15 @@
 
 import pytest
 
-from tests.stores.conformance import test_consumers, test_dead_letters, test_due_consumers, test_lifecycle_stream
+from tests.stores.conformance import (
+    consumers_contract,
+    dead_letters_contract,
+    due_consumers_contract,
+    lifecycle_stream_contract,
+)
 from tests.stores.postgres.harness import PostgresHarness
 
-for module in (test_consumers, test_dead_letters, test_due_consumers, test_lifecycle_stream):
+for module in (consumers_contract, dead_letters_contract, due_consumers_contract, lifecycle_stream_contract):
     globals().update({name: test for name, test in vars(module).items() if name.startswith("test_")})
 
 # Here a second writer waits instead of aborting, and the database chooses the event id. See test_writer.py.

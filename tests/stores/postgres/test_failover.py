@@ -9,7 +9,7 @@ import pytest
 from outbox_core import TransientError
 from outbox_core.stores.postgres import notifications
 from tests.stores.postgres.deployment import Deployment, postgres_server
-from tests.stores.postgres.test_observing import LISTENERS, catch_up, consumer
+from tests.stores.postgres.observing import LISTENERS, catch_up, consumer
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("L24")

@@ -6,28 +6,12 @@ from datetime import timedelta
 import psycopg
 import pytest
 
-from outbox_core import LifecycleConsumer, Observer, Start
 from outbox_core.common.limits import Limits
 from tests.stores.postgres.harness import PostgresHarness
+from tests.stores.postgres.observing import LISTENERS, catch_up, consumer, record
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.quick, pytest.mark.promise("L24")]
-LISTENERS = "FROM pg_stat_activity WHERE query LIKE 'LISTEN%'"
-
-
-def record(observation):
-    observation.transaction.session.execute("INSERT INTO seen (sequence) VALUES (%s)", [observation.event.sequence])
-
-
-def consumer(outbox, function=record, tenant="acme", **options):
-    options = {"start": Start.BEGINNING, "transactional": True, **options}
-    return LifecycleConsumer(outbox, tenant, Observer(consumer_id="cache", function=function, **options))
-
-
-def catch_up(one):
-    while (report := one.poll_once()).more:
-        pass
-    return report
 
 
 @pytest.mark.long

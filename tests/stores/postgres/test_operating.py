@@ -11,7 +11,7 @@ from outbox_core import ConfigurationError
 from outbox_core.cli import outbox as commands
 from outbox_core.stores.postgres.schema import MIGRATIONS
 from outbox_core.telemetry.meters import Alarm
-from tests.stores.conformance.test_dead_letters import parked
+from tests.harness.lifecycle import parked
 from tests.tasks.deployment import free_ports
 
 pytestmark = pytest.mark.quick

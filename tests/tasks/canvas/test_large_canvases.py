@@ -11,8 +11,8 @@ from outbox_core.common.limits import Limits
 from outbox_core.stores.mongo.maintenance import MongoMaintenance
 from outbox_core.tasks.canvas import batches, width
 from outbox_core.tasks.canvas.batches import STORE_CALLS
-from tests.engine.model.test_chunks import BIG
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.engine.model.sizes import BIG
+from tests.tasks.canvas.shop import OPERATOR
 from tests.tasks.flows import Flows
 
 pytestmark = pytest.mark.promise("T19")

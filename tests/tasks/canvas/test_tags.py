@@ -7,7 +7,7 @@ from celery import Task, chain, chord, chunks, group, signature, xmap, xstarmap
 from celery.app.trace import trace_task
 
 from outbox_core import OutboxWarning
-from tests.tasks.test_tags import EIGHT, GIVEN, INHERITED, USER, define, documents, entries
+from tests.tasks.tagging import EIGHT, GIVEN, INHERITED, USER, define, documents, entries
 
 pytestmark = pytest.mark.promise("T36")
 

@@ -5,7 +5,7 @@ import pytest
 from outbox_core import AccessDeniedError, RetryLater, TransientError
 from outbox_core.errors import WriteConflictError
 from tests.tasks.output.reading import OPERATOR, shown, values
-from tests.tasks.output.test_writing import app  # noqa: F401 - a fixture
+from tests.tasks.output.writing import app  # noqa: F401 - pytest uses it
 
 # ruff: noqa: F811 - the imported fixture
 

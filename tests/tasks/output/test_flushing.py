@@ -6,10 +6,8 @@ import time
 import pytest
 
 from outbox_core import AccessDeniedError, TransientError
-from outbox_core.engine.store.effects_codec import decode_effect
-from outbox_core.tasks.output.buffers import Buffer
-from outbox_core.tasks.output.model import Entry
 from tests.tasks.output.reading import pages, shown, values
+from tests.tasks.output.writing import claimed, write
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T35")
@@ -20,22 +18,6 @@ def intercept(app, monkeypatch, insert):
     store = app.outbox.store.output
     original = store.insert
     monkeypatch.setattr(store, "insert", lambda given: insert(original, given))
-
-
-def claimed(app, result, tenant="default"):
-    """Claim a task as a new run would, and return that run's buffer."""
-    effects = app.outbox.store.database["trigger_effects"]
-    own = {"_id": f"{tenant}|#task|{result.id}"}
-    claims = effects.find_one(own)["claims"] + 1
-    effects.update_one(own, {"$set": {"state": "claimed", "claims": claims, "claim_id": str(claims)}})
-    return Buffer(decode_effect(effects.find_one(own)), str(claims), app.outbox.runtime.meters)
-
-
-def write(app, buffer, number, *, waits=True):
-    flusher = app.outbox.store.output_flusher
-    flusher.add(buffer, Entry(str(number).encode(), "", "part", is_first=False))
-    if waits:
-        flusher.flush(buffer)
 
 
 def stored(app, result, **options):

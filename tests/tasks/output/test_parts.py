@@ -8,7 +8,7 @@ from celery import chain, chord, group
 
 from outbox_core import ConfigurationError
 from tests.tasks.output.reading import OPERATOR, shown, values
-from tests.tasks.output.test_writing import app  # noqa: F401 - a fixture
+from tests.tasks.output.writing import app  # noqa: F401 - pytest uses it
 
 # ruff: noqa: F811 - the imported fixture
 

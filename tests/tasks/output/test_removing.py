@@ -8,7 +8,7 @@ from outbox_core import EffectNotFoundError
 from outbox_core.stores.mongo.output import CHECK_GAP
 from outbox_core.worker.upkeep.ticks import repair_undrained
 from tests.tasks.output.reading import OPERATOR, pages, values
-from tests.tasks.output.test_flushing import claimed, write
+from tests.tasks.output.writing import claimed, write
 
 pytestmark = pytest.mark.promise("T35")
 

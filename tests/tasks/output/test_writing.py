@@ -1,5 +1,7 @@
 """What `self.output.write` stores, in `OutboxTest`."""
 
+# ruff: noqa: F811 - the fixtures are imported
+
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
@@ -12,16 +14,10 @@ from outbox_core import Batch, ConfigurationError, DurableTask, EffectNotFoundEr
 from outbox_core.engine.run.running import time_limits
 from outbox_core.errors import AccessDeniedError, RetryLater, WriteConflictError
 from outbox_core.testing import OutboxTest
-from tests.tasks.kit_apps import installed_app
 from tests.tasks.output.reading import OPERATOR, pages, shown, values
+from tests.tasks.output.writing import app  # noqa: F401 - pytest uses it
 
 pytestmark = pytest.mark.promise("T35")
-
-
-@pytest.fixture
-def app():
-    with installed_app() as app:
-        yield app
 
 
 def test_values_are_read_as_they_were_written_from_any_offset(app, kit, say):

@@ -13,38 +13,13 @@ from random import Random
 import pytest
 from pymongo.errors import PyMongoError
 
+from tests.tasks.periodic.entries import prepared
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T21")
 
-ENTRIES = """
-import os, time
-from celery.schedules import crontab
-from outbox_core import DurableTask, install
-install(app, periodic=os.environ.get("PERIODIC") != "no")
-
-@app.task(name="mark", base=DurableTask)
-def mark(what, seconds=0):
-    time.sleep(seconds)
-
-new = os.environ.get("VERSION") == "2"
-app.conf.beat_schedule = {
-    "steady": {"task": "mark", "schedule": 1, "args": ["steady"]},
-    "minute": {"task": "mark", "schedule": crontab(), "args": ["minute"]},
-    "changed": {"task": "mark", "schedule": 3 if new else 2, "args": ["new" if new else "old"]},
-    "slow": {"task": "mark", "schedule": 2, "args": ["slow", 3], "options": {"unique_until": "finished"}},
-    **({} if new else {"removed": {"task": "mark", "schedule": 2, "args": ["removed"]}}),
-}
-"""
 random = Random(os.environ.get("PYTHONHASHSEED"))  # noqa: S311 - not for secrets
 CHAOS_S = int(os.environ.get("OUTBOX_TEST_CHAOS_SECONDS", "90"))
-
-
-def prepared(shop):
-    shop.use_default_limits()
-    with (shop.folder / "tasks.py").open("a") as module:
-        module.write(ENTRIES)
-    return shop
 
 
 def start_beat(shop, number, **variables):

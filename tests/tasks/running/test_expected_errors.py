@@ -5,8 +5,8 @@ from celery import chord
 from celery.exceptions import ChordError
 
 from outbox_core import DurableTask
-from tests.engine.workflows.store.test_reruns import state
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.engine.workflows.store.operating import state
+from tests.tasks.canvas.shop import OPERATOR
 
 pytestmark = pytest.mark.promise("T20")
 

@@ -2,11 +2,11 @@
 
 import time
 
-import psutil
 import pytest
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded
 
 from tests.tasks.deployment import pids
+from tests.tasks.processes import has_ended
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T08")
@@ -15,13 +15,6 @@ pytestmark = pytest.mark.promise("T08")
 def ask(shop, command):
     (reply,) = getattr(shop.app.control.inspect(timeout=30, limit=1), command)().values()
     return reply
-
-
-def has_ended(pid):
-    try:
-        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
 
 
 @pytest.mark.quick

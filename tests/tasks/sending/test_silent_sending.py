@@ -3,7 +3,7 @@
 import os
 import time
 from collections import Counter
-from contextlib import closing, contextmanager
+from contextlib import closing
 from urllib.parse import urlsplit
 
 import psutil
@@ -14,98 +14,24 @@ from kombu.exceptions import OperationalError
 from outbox_core.errors import UnreachableError
 from outbox_core.tasks.sending.broker import _VERIFIED_S
 from outbox_core.worker.celery.broker import waiting_in
-from tests.acceptance.test_broker_faults import stopped
+from tests.acceptance.processes import stopped
 from tests.cluster.proxy import Proxy, ProxyThread
-from tests.deploy.test_redis_faults import Relay
+from tests.deploy.relay import Relay
+from tests.tasks.sending.broker_faults import (
+    BROKERS,
+    CALL_S,
+    RETRIED_S,
+    assert_done_once,
+    ordinary,
+    stored,
+    within,
+)
 from tests.waiting import wait_until
-from tests.worker.test_silent_broker import LATE_S, POOLS, append, ordinary_runs, run_durable, send_ordinary
+from tests.worker.silent_broker import LATE_S, POOLS, append, ordinary_runs, run_durable, send_ordinary
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 
 SILENT_S = float(os.environ.get("OUTBOX_TEST_SILENT_S", "10"))
-CALL_S = 20
-RETRIED_S = 45
-TASKS = """
-import time
-from contextvars import ContextVar
-from celery import Task, group, signals
-from celery.exceptions import Ignore
-
-@app.task(name="early", base=Task, bind=True)
-def early(self, number, seconds=0):
-    shop.note(self, f"ordinary {number}")
-    time.sleep(seconds)
-    return number
-
-app.task(early.run.__func__, name="late", base=Task, bind=True, acks_late=True)
-
-@app.task(name="reporting", bind=True)
-def reporting(self, result):
-    for done in range(50):
-        self.send_event("task-progress", done=done)
-        if not self.ignore_result:
-            self.update_state(state="PROGRESS", meta=done)
-    return result
-
-@app.task(name="calling", bind=True)
-def calling(self):
-    app.send_task("unknown", queue="unused")
-    group(early.si(-1).set(queue="unused")).delay()
-
-@app.task(name="retrying", base=Task, bind=True)
-def retrying(self, number):
-    if not self.request.retries:
-        shop.note(self, "first try")
-        time.sleep(2)
-        raise self.retry(countdown=0)
-    shop.note(self, f"ordinary {number}")
-
-@app.task(name="fanning", bind=True)
-def fanning(self):
-    group(early.si(0), early.si(1)).delay()
-    return app.AsyncResult("unknown").state
-
-request_id = ContextVar("request_id", default=None)
-signals.before_task_publish.connect(lambda headers, **_: headers.update(request_id=request_id.get()), weak=False)
-
-@app.task(name="mail", base=Task, bind=True)
-def mail(self, to, password):
-    shop.note(self, f"mail to {to} for {self.request.request_id}")
-
-@app.task(name="mailing", bind=True)
-def mailing(self):
-    token = request_id.set("request-1")
-    mail.apply_async(("late", "hunter2"), expires=1)
-    mail.delay("ann", "hunter2")
-    request_id.reset(token)
-
-@app.task(name="billing")
-def billing():
-    with app.connection_for_write(transport_options={"global_keyprefix": "billing:"}) as connection:
-        app.send_task("unknown", queue="charges", producer=connection.Producer())
-
-@app.task(name="parked", bind=True)
-def parked(self):
-    self.update_state(state="PARKED", meta=1)
-    self.update_state(state="PARKED", meta=2)
-    raise Ignore
-
-@app.task(name="large")
-def large(size):
-    return "x" * size
-"""
-BROKERS = pytest.mark.parametrize("rabbit", [False, True], ids=["redis", "rabbitmq"])
-
-
-@pytest.fixture
-def prepare(deploy):
-    def prepare(**conf):
-        shop = deploy(**conf)
-        shop.use_default_limits()
-        append(shop, TASKS)
-        return shop
-
-    return prepare
 
 
 def frozen_broker(shop):
@@ -114,28 +40,6 @@ def frozen_broker(shop):
         return stopped(shop.redis.pid)
     servers = [one for one in psutil.Process().children(recursive=True) if "beam" in one.name()]
     return stopped(next(one.pid for one in servers if any(c.laddr.port == port for c in one.net_connections())))
-
-
-@contextmanager
-def within(seconds, what):
-    started_at = time.monotonic()
-    yield
-    took_s = time.monotonic() - started_at
-    print(f"{what}: {took_s:.1f} s")  # noqa: T201 - shown with -rP
-    assert took_s < seconds, what
-
-
-def ordinary(shop, number):
-    return shop.app.signature("early", [number], immutable=True)
-
-
-def stored(shop, name, **query):
-    return shop.database["trigger_effects"].count_documents({"bot_id": name, **query})
-
-
-def assert_done_once(shop, results):
-    wait_until(lambda: all(shop.row(one)["state"] == "done" for one in results), LATE_S, "the outcomes are stored")
-    assert {shop.notes(one).count("task_prerun") for one in results} == {1}
 
 
 @BROKERS

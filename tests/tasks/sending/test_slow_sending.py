@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from contextlib import closing, contextmanager
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from urllib.parse import urlsplit
 
@@ -12,20 +12,20 @@ from celery import group
 
 from outbox_core.dev import EmbeddedRedis
 from outbox_core.worker.celery.broker import waiting_in
-from tests.acceptance.test_broker_urls import TLSRedis
-from tests.deploy.test_redis_faults import Relay
-from tests.tasks.sending.test_silent_sending import (
+from tests.acceptance.redis_servers import TLSRedis
+from tests.deploy.relay import Relay
+from tests.tasks.sending.broker_faults import (
     BROKERS,
     CALL_S,
     RETRIED_S,
     assert_done_once,
+    full,
     ordinary,
-    prepare,  # noqa: F401 - a fixture
     stored,
     within,
 )
 from tests.waiting import wait_until
-from tests.worker.test_silent_broker import append, ordinary_runs, run_durable, send_ordinary
+from tests.worker.silent_broker import append, ordinary_runs, run_durable, send_ordinary
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 
@@ -55,7 +55,7 @@ def fail(*_):
 
 
 @pytest.fixture
-def site(prepare):  # noqa: F811 - the fixture
+def site(prepare):
     def site(**conf):
         shop = prepare(**{"backend": None, "task_ignore_result": True, **conf})
         append(shop, TASKS)
@@ -75,14 +75,6 @@ class MutingRelay(Relay):
             if self.is_muting and b"LPUSH" in data and b'"task": "early"' in data:
                 self._silent.add(self._sockets[self._sockets.index(client) + 1])
             yield data
-
-
-@contextmanager
-def full(shop):
-    with redis.Redis.from_url(shop.redis.url) as server:
-        server.config_set("maxmemory", 1)
-        yield
-        server.config_set("maxmemory", 0)
 
 
 def call(shop, *args, **options):

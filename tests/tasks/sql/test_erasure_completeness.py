@@ -1,5 +1,7 @@
 """An erasure does not say that it is complete while a copy that is hard to find may remain."""
 
+# ruff: noqa: F811 - the fixtures are imported
+
 import json
 from datetime import UTC, datetime
 from unittest import mock
@@ -12,10 +14,8 @@ from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import CRASHED, RECLAIM, RETRY
 from outbox_core.engine.store.transitions_codec import edge_update
 from tests.harness.workers import report as worker_report
-from tests.tasks.sql.test_erasure import WHO, YES
-from tests.tasks.sql.test_erasure_remains import erase, ids_in, returns
-from tests.tasks.sql.test_event_erasure import ERASED, KEPT, refuse
-from tests.tasks.sql.test_event_erasure import site as site  # noqa: PLC0414 - a fixture
+from tests.tasks.sql.erasing import WHO, YES, erase, ids_in, returns
+from tests.tasks.sql.erasing_events import ERASED, KEPT, refuse, site  # noqa: F401 - pytest uses them
 
 pytestmark = pytest.mark.promise("T25")
 

@@ -9,9 +9,8 @@ from celery import chain, group
 from outbox_core.engine.model.effect import STORE_CALLS
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.tasks.canvas import batches
-from tests.tasks.sql.test_erasure import WHO
-from tests.tasks.sql.test_erasure_remains import erase
-from tests.tasks.sql.test_event_erasure import ERASED, EventSite
+from tests.tasks.sql.erasing import WHO, erase
+from tests.tasks.sql.erasing_events import ERASED, EventSite
 
 pytestmark = pytest.mark.promise("T25")
 

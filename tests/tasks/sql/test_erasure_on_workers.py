@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.test_broker_faults import stopped
+from tests.acceptance.processes import stopped
 from tests.tasks.sql import personal_data
-from tests.tasks.sql.test_erasure import WHO, YES
+from tests.tasks.sql.erasing import WHO, YES
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("T25")]

@@ -12,8 +12,8 @@ from outbox_core.operations.erasure import TenantErasure
 from tests.harness.examples import said
 from tests.harness.workers import report as worker_report
 from tests.tasks.deployment import free_ports
-from tests.tasks.sql.test_erasure import WHO, YES
-from tests.tasks.sql.test_event_erasure import ERASED, KEPT, EventSite
+from tests.tasks.sql.erasing import WHO, YES, erase, ids_in, returns
+from tests.tasks.sql.erasing_events import ERASED, KEPT, EventSite
 
 pytestmark = pytest.mark.promise("T25")
 
@@ -21,18 +21,6 @@ pytestmark = pytest.mark.promise("T25")
 @pytest.fixture
 def site(app, admin):
     return EventSite(app, admin)
-
-
-def erase(site, *task_ids, **options):
-    return site.outbox.find_tasks(*task_ids).change("erase", **WHO, **options)
-
-
-def returns(text):
-    return text
-
-
-def ids_in(reasons):
-    return {key.rpartition("|")[2] for key in reasons}
 
 
 def family(site):

@@ -7,7 +7,7 @@ from outbox_core import Batch, Cause, Match
 from outbox_core.engine.model.causes import read_cause
 from outbox_core.telemetry.otel import OtelSpans
 from outbox_core.testing import OutboxTest
-from tests.tasks.sql.test_event_erasure import site  # noqa: F401 - a fixture
+from tests.tasks.sql.erasing_events import site  # noqa: F401 - pytest uses it
 
 # ruff: noqa: F811 - a fixture
 

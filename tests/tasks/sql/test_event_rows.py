@@ -5,8 +5,8 @@ from datetime import UTC, datetime
 import pytest
 
 from outbox_core.tasks.sql.relay import store_rows
-from tests.events.test_publishing_events import log_of
-from tests.tasks.sql.test_async_sessions import KINDS, run
+from tests.events.publishing import log_of
+from tests.tasks.sql.async_sessions import KINDS, run
 
 pytestmark = pytest.mark.promise("E53")
 

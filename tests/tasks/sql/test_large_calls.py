@@ -9,7 +9,7 @@ from celery import chord
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql import rows as sql_rows
 from outbox_core.tasks.sql.rows import decode_row
-from tests.engine.model.test_chunks import BIG, MIB
+from tests.engine.model.sizes import BIG, MIB
 
 pytestmark = pytest.mark.promise("T19")
 

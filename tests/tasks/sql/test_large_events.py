@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core import Outbox
 from outbox_core.common.limits import EVENT_BYTES_CEILING, Limits
-from tests.events.test_large_events import largest
+from tests.events.publishing import largest
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("E70")]

@@ -8,38 +8,22 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
 import psycopg
-import psycopg2
 import pytest
 from celery import chord
 from django.db.backends.sqlite3.base import DatabaseWrapper
-from sqlalchemy import NullPool, create_engine, text
-from sqlalchemy.orm import Session
+from sqlalchemy import text
 
 from outbox_core import Batch
 from outbox_core.common.ids import task_key
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.errors import AccessDeniedError, ConfigurationError, ContentionError, InvalidInputError, RetryLater
 from outbox_core.testing import OutboxTest
-from tests.tasks.sql import test_async_sessions as async_sessions
+from tests.tasks.sql import async_sessions
 from tests.tasks.sql.ledger import BOOK
+from tests.tasks.sql.once import connect, outcome
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T04")
-
-
-def outcome(flows, function, **options):
-    result = flows.flow(function, **options).delay()
-    flows.work()
-    return flows.result(result)
-
-
-def connect(kind, url):
-    if kind == "psycopg":
-        return psycopg.connect(url)
-    if kind == "psycopg2":
-        return psycopg2.connect(url)
-    engine = create_engine(url.replace(":", "+psycopg:", 1), poolclass=NullPool)
-    return Session(engine) if kind == "session" else engine.connect()
 
 
 @pytest.mark.parametrize("kind", ["psycopg", "psycopg2", "session", "connection"])

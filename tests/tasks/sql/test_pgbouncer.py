@@ -21,8 +21,8 @@ from outbox_core.errors import TransientError
 from outbox_core.settings import Settings
 from outbox_core.tasks.sql.relay import Relay
 from tests.tasks.deployment import deployment, free_ports
+from tests.tasks.sql.relaying import left_open, send
 from tests.tasks.sql.sessions import sender, stored
-from tests.tasks.sql.test_takeover import left_open, send
 from tests.waiting import wait_until
 
 PROGRAM = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")

@@ -9,9 +9,9 @@ from itertools import count, pairwise
 
 import pytest
 
+from tests.acceptance.last_release import extract_release
 from tests.acceptance.stack import ROOT
-from tests.acceptance.test_scaling import extract_release
-from tests.tasks.sql.test_programs import WorkerDriver, Workers
+from tests.tasks.sql.workers import WorkerDriver, Workers
 from tests.tasks.steps.interpreter import register_with_files
 from tests.tasks.steps.oracle import violations
 from tests.tasks.steps.programs import generate, with_retry_steps

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.checks.test_reused_ids import each_kind, failures, start
+from tests.checks.reused_ids import each_kind, failures, start
 from tests.tasks.sql.relaying import committed, crash_after_storing
 
 pytestmark = pytest.mark.promise("T15")

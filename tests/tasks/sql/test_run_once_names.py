@@ -17,9 +17,9 @@ from celery import chord
 from outbox_core import Batch, install
 from outbox_core.errors import InvalidInputError, OutboxWarning, RetryLater, StrictModeError
 from outbox_core.testing import OutboxTest
-from tests.tasks.sql import test_async_sessions as async_sessions
+from tests.tasks.sql import async_sessions
 from tests.tasks.sql.ledger import BOOK
-from tests.tasks.sql.test_once import outcome
+from tests.tasks.sql.once import outcome
 
 pytestmark = pytest.mark.promise("T04")
 

@@ -9,8 +9,8 @@ from sqlalchemy import event, orm
 
 from outbox_core.errors import InvalidInputError
 from outbox_core.stores.postgres.callers import Caller
-from tests.tasks.sql import test_async_sessions as async_sessions
-from tests.tasks.sql.test_once import connect, outcome
+from tests.tasks.sql import async_sessions
+from tests.tasks.sql.once import connect, outcome
 
 pytestmark = pytest.mark.promise("T04")
 

@@ -3,7 +3,7 @@
 import pytest
 
 from outbox_core.common.django_schemas import SCHEMA_HEADER
-from tests.checks.test_reused_ids import failures, start
+from tests.checks.reused_ids import failures, start
 from tests.tasks.sql.relaying import committed
 
 pytestmark = pytest.mark.promise("T15")

@@ -6,9 +6,9 @@ from urllib.parse import urlsplit
 import pytest
 
 from outbox_core.common.limits import Limits
-from tests.deploy.test_redis_faults import Relay
+from tests.deploy.relay import Relay
 from tests.stores.postgres.deployment import Deployment
-from tests.stores.postgres.test_observing import LISTENERS, consumer
+from tests.stores.postgres.observing import LISTENERS, consumer
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long

@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core import OutboxWarning
 from outbox_core.operations import handover
-from tests.simulation.test_deploys import change_pause
+from tests.simulation.driving import change_pause
 from tests.simulation.workers.services import simulated_site
 
 pytestmark = [pytest.mark.promise("E74"), pytest.mark.long]

@@ -3,7 +3,7 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing
 from urllib.parse import urlsplit
 
 import pytest
@@ -11,12 +11,11 @@ import pytest
 from outbox_core import Outbox
 from outbox_core.common.limits import RELAY_LEASE
 from outbox_core.errors import ContentionError, TransientError, UnreachableError
-from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.settings import Settings
 from outbox_core.tasks.sql import relay
 from outbox_core.tasks.sql.relay import Relay
 from tests.cluster.proxy import Proxy, ProxyThread
-from tests.tasks.sql.relaying import committed, listener
+from tests.tasks.sql.relaying import committed, left_open, listener, send
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T15")
@@ -32,27 +31,6 @@ def proxy(mongo_server):
 
 def url_of(proxy):
     return f"mongodb://{proxy.address}/?directConnection=true"
-
-
-def send(flows, connection, count):
-    with committed(flows, connection):
-        for number in range(count):
-            flows.value.apply_async((number,), ordering_key="k")
-
-
-@contextmanager
-def left_open(flows, lock_id=None):
-    """Write the waiting rows in a relay's transaction, and release the lock, as a kill before the commit does."""
-    outbox = flows.app.outbox
-    tenant = outbox.tenant("default")
-    with outbox.postgres.calls.taken(0) as none:
-        lock_id = lock_id or none.lock_id
-    with outbox.postgres.database.connection() as own:
-        rows = [relay.SqlRow(row["id"], row["payload"], RELAY_LEASE) for row in own.rows("TABLE outbox.calls")]
-    with tenant.transactions.relay_session().begin(lock_id) as transaction:
-        opened = OutboxTransaction(tenant, outbox.runtime, transaction)
-        relay._write(outbox.store, outbox.runtime, list(relay._contents(outbox.store, rows)), opened)
-        yield opened
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.long)])

@@ -14,7 +14,7 @@ from outbox_core.errors import ConfigurationError, EffectNotFoundError
 from outbox_core.settings import Settings
 from tests.tasks.deployment import free_ports
 from tests.tasks.sql.relaying import committed, listener
-from tests.tasks.sql.test_operating import site  # noqa: F401 - a fixture
+from tests.tasks.sql.site import site  # noqa: F401 - pytest uses it
 from tests.waiting import wait_until
 
 # ruff: noqa: F811 - the imported fixture is a parameter

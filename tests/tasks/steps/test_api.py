@@ -17,7 +17,7 @@ from outbox_core import ConfigurationError, InvalidInputError, StepTimeoutError,
 from outbox_core.engine.run.event_loop import task_loop
 from outbox_core.engine.workflows import steps as limits
 from outbox_core.tasks.current import current_attempt
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.tasks.canvas.shop import OPERATOR
 
 pytestmark = pytest.mark.promise("T12")
 

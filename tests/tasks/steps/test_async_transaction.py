@@ -3,11 +3,10 @@
 import asyncio
 from contextlib import suppress
 from datetime import timedelta
-from types import SimpleNamespace
 
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
-from pymongo import AsyncMongoClient, MongoClient
+from pymongo import AsyncMongoClient
 from pymongo.errors import DuplicateKeyError, PyMongoError
 
 from outbox_core import InvalidInputError, Match, StrictModeError
@@ -19,54 +18,10 @@ from outbox_core.errors import UnclearCommitError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.steps.writer import StepWriter
 from tests.cluster.failpoints import failing, write_concern_error
+from tests.tasks.steps.async_transactions import on_mongo, only
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T12")
-
-on_mongo = pytest.mark.parametrize("flows", ["mongo"], indirect=True)
-
-
-@pytest.fixture
-def shop(flows, mongo_server, database_name):
-    """`shop.run` awaits `flow(self, client)` in a task. `shop.write` is a body that inserts a row and calls a task."""
-    name = f"{database_name}_shop"
-    bodies = []
-
-    async def write(session):
-        bodies.append(session)
-        await session.client[name].rows.insert_one({}, session=session)
-        await flows.value.adelay("receipt")
-        return len(bodies)
-
-    def task(flow, url=mongo_server.url, **options):
-        @flows.app.task(name="bill", bind=True, **options)
-        async def bill(self):
-            async with AsyncMongoClient(url, appname="shop") as client:
-                return await flow(self, client)
-
-        return bill
-
-    def run(flow, **options):
-        result = task(flow, **options).delay()
-        flows.work()
-        return result
-
-    with MongoClient(mongo_server.url) as admin:
-        rows = admin[name].create_collection("rows")
-        yield SimpleNamespace(
-            admin=admin,
-            rows=rows,
-            bodies=bodies,
-            write=write,
-            task=task,
-            run=run,
-            committed=lambda: (rows.count_documents({}), len(flows.ran("value"))),
-        )
-        admin.drop_database(name)
-
-
-def only(body):
-    return lambda self, client: self.step.transaction("bill", body, client=client)
 
 
 @pytest.mark.quick

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from tests.tasks.test_deploys import examples_of, release
+from tests.tasks.releases import examples_of, release
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("T12")]

@@ -3,7 +3,7 @@
 import pytest
 from celery import chain, group
 
-from tests.engine.workflows.store.test_reruns import change, state
+from tests.engine.workflows.store.operating import change, state
 
 pytestmark = pytest.mark.promise("T16")
 

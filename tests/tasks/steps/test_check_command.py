@@ -15,8 +15,8 @@ from outbox_core import install
 from outbox_core.cli import outbox as commands
 from tests.tasks.deployment import published
 from tests.tasks.flows import Flows
+from tests.tasks.steps.paths import pays, replaces, returns, reviewed, waits_elsewhere
 from tests.tasks.steps.releases import Service
-from tests.tasks.steps.test_path import pays, replaces, returns, reviewed, waits_elsewhere
 
 pytestmark = pytest.mark.promise("T30")
 

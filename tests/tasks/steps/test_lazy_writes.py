@@ -8,7 +8,7 @@ import pytest
 from beanie import BulkWriter, Document, init_beanie
 
 from outbox_core import InvalidInputError
-from tests.tasks.steps.test_async_transaction import only, shop  # noqa: F401 - a fixture
+from tests.tasks.steps.async_transactions import only
 
 pytestmark = [pytest.mark.promise("T12"), pytest.mark.parametrize("flows", ["memory"], indirect=True)]
 
@@ -76,7 +76,7 @@ DEBIT = {"$inc": {"balance": -1}}
 
 
 @pytest.fixture
-def pay(flows, shop):  # noqa: F811
+def pay(flows, shop):
     """Run a body that writes a row and then calls a function. Returns the task's error and what has committed."""
     accounts = shop.rows.database["Account"]
     accounts.insert_one({"balance": 10})

@@ -15,6 +15,7 @@ from outbox_core import InvalidInputError, OutboxWarning, StepTimeoutError
 from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.errors import RunCancelledError
 from outbox_core.tasks.steps.log import StepLog
+from tests.tasks.steps.paths import pays, replaces, returns, reviewed, waits_elsewhere
 from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T30")
@@ -25,28 +26,6 @@ ignoring_warnings = pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarnin
 @pytest.fixture
 def service(flows):
     return Service(flows)
-
-
-def reviewed(service, step):
-    service.do(step, "ask")
-    if step.wait_for("review"):
-        service.do(step, "pay")
-
-
-def pays(service, step):
-    service.do(step, "pay")
-
-
-def returns(_service, _step):
-    return "paid"
-
-
-def waits_elsewhere(_service, step):
-    step.wait_for("approval")
-
-
-def replaces(service, _step):
-    service.task.replace(service.flows.value.s("pay"))
 
 
 def sleeps_instead(_service, step):

@@ -13,7 +13,7 @@ from pymongo import AsyncMongoClient, MongoClient
 from outbox_core import EffectNotFoundError, InvalidInputError, StepTimeoutError
 from outbox_core.engine.store.announcing import Announcing, Inserted
 from outbox_core.engine.workflows.steps import MAX_SIGNALS
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.tasks.canvas.shop import OPERATOR
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until
 

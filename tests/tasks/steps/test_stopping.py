@@ -6,7 +6,7 @@ from celery.exceptions import Ignore
 
 from outbox_core import InvalidInputError
 from outbox_core.tasks.running import stopping
-from tests.engine.workflows.store.test_reruns import change, state
+from tests.engine.workflows.store.operating import change, state
 
 pytestmark = pytest.mark.promise("T18")
 

@@ -10,7 +10,7 @@ from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKe
 from outbox_core import ContentionError, InvalidInputError
 from outbox_core.engine.mongo.errors import conflict_in
 from outbox_core.engine.run.running import current_transaction
-from tests.tasks.steps.test_async_transaction import on_mongo, only, shop  # noqa: F401 - a fixture
+from tests.tasks.steps.async_transactions import on_mongo, only
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T12")
@@ -19,7 +19,7 @@ SELL = {"$inc": {"sold": 1}}
 
 
 @pytest.fixture
-def stock(shop):  # noqa: F811
+def stock(shop):
     """The shop, with a document that `note_body` changes during the first body."""
 
     def note_body():

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from tests.simulation.test_round_trips import site  # noqa: F401 - a fixture
+from tests.simulation.conftest import site  # noqa: F401 - pytest uses it
 
 pytestmark = pytest.mark.promise("E57")
 

@@ -10,9 +10,9 @@ from outbox_core.engine.workflows.store.undos import Undoing
 from outbox_core.stores.mongo.effects.changes import Changes
 from outbox_core.tasks.undo.failed import REVOKED_AFTER_FAILURE
 from outbox_core.worker.celery.control import _store_revocation
+from tests.tasks.deadlines import HOUR, effects, pass_deadlines, sweep
 from tests.tasks.steps.releases import OPERATOR
-from tests.tasks.test_deadline_option import HOUR, effects, pass_deadlines, sweep
-from tests.tasks.undo.test_undo import Trips, raising, waiting
+from tests.tasks.undo.trips import Trips, raising, waiting
 
 pytestmark = pytest.mark.promise("T32", "T33")
 

@@ -14,7 +14,7 @@ from outbox_core.operations.restore import declare_restore
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.admin import MongoRestore
 from tests.tasks.steps.releases import OPERATOR
-from tests.tasks.undo.test_undo import Trips, raising, waiting
+from tests.tasks.undo.trips import Trips, raising, waiting
 
 CARD = "card-4111"
 REQUEST = operator_request("operator", "a test", "operation")

@@ -9,7 +9,7 @@ from outbox_core import InvalidInputError
 from outbox_core.engine.run.revoked_runs import RevokedRuns
 from outbox_core.tasks.running import cancelled, revocation_watch, stopping
 from tests.tasks.steps.releases import OPERATOR
-from tests.tasks.undo.test_undo import Trips, raising, waiting
+from tests.tasks.undo.trips import Trips, raising, waiting
 from tests.waiting import wait_until
 
 

@@ -10,18 +10,9 @@ import pytest
 from celery import chord, group
 
 from outbox_core.tasks.steps.gate import RunGate
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.engine.workflows.store.operating import change, state
 
 pytestmark = pytest.mark.promise("T16")
-
-
-def change(flows, action, *task_ids, **options):
-    assert flows.app.outbox.find_tasks(*task_ids).change(action, **OPERATOR, **options).settled == len(task_ids)
-    flows.work()
-
-
-def state(flows, task_id):
-    return str(next(iter(flows.app.outbox.find_tasks(task_id))).state)
 
 
 def failed_call(flows, function=lambda self, signature: self.step.call("pay", signature)):

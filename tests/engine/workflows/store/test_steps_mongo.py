@@ -9,7 +9,7 @@ from outbox_core.engine.model.effect import MALFORMED_ROW
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.workflows.steps import Signal
 from tests.harness.faults import Death
-from tests.tasks.canvas.test_canvas import OPERATOR
+from tests.tasks.canvas.shop import OPERATOR
 from tests.tasks.flows import Flows
 
 pytestmark = pytest.mark.promise("T12", "T13")
