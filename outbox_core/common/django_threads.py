@@ -113,13 +113,34 @@ def mongo_sessions() -> list[Any]:
     return [session for session in sessions if session and session not in _disregarded.get()]
 
 
-def close_interrupted_connections() -> None:
-    """Close the connections that an exception has left in the middle of a query, so that Django opens new ones."""
+def connections_in_transaction() -> list[Any]:
+    """Return the connections that are in an `atomic()` block, or have been taken out of autocommit mode."""
+    connections = django_connections()
+    return list(filter(_is_in_transaction, connections.all(initialized_only=True))) if connections else []
+
+
+def _is_in_transaction(connection: Any) -> bool:
+    driver = connection.connection  # Django changes the driver's mode first, and then its own.
+    is_manual = driver is not None and (not connection.autocommit or getattr(driver, "autocommit", True) is False)
+    return bool(connection.in_atomic_block or (is_manual and connection.settings_dict["AUTOCOMMIT"]))
+
+
+def close_interrupted_connections(enclosing: list[Any]) -> None:
+    """Close the connections that an exception has left in a query or a transaction, so that Django opens new ones.
+
+    If `atomic()` is interrupted while it begins or ends, nothing commits again. The transactions of the `enclosing`
+    connections began before the interrupted code, and are kept.
+    """
     connections = django_connections()
     for one in connections.all(initialized_only=True) if connections else ():
-        if one.vendor == "postgresql" and one.connection and not one.in_atomic_block and not one.is_usable():
+        is_abandoned = one not in enclosing and _is_in_transaction(one)
+        if is_abandoned:
+            one.in_atomic_block, one.closed_in_transaction, one.atomic_blocks = False, False, []
+        is_busy = one.vendor == "postgresql" and one.connection and not one.in_atomic_block and not one.is_usable()
+        if is_busy:
             with suppress(one.Database.Error):
                 one.connection.cancel()  # The query could otherwise commit after the code that handles the exception.
+        if is_abandoned or is_busy:
             one.close()
 
 

@@ -10,15 +10,13 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
-from celery.exceptions import Ignore, SoftTimeLimitExceeded
+from celery.exceptions import Ignore
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.common.django_threads import close_interrupted_connections
 from outbox_core.common.ids import join_key
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import Suspended
-from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.engine.workflows.paths import place_of_step
 from outbox_core.engine.workflows.steps import Wait, Workflow, wait_target
@@ -36,7 +34,7 @@ from outbox_core.tasks.steps.path import RunPath
 from outbox_core.tasks.steps.path_checks import PathChecks
 from outbox_core.tasks.steps.retries import Retries
 from outbox_core.tasks.steps.table import StepTable
-from outbox_core.tasks.steps.time_limit import with_time_limit
+from outbox_core.tasks.steps.time_limit import repairing_connections, with_time_limit
 from outbox_core.tasks.steps.undos import Undos
 from outbox_core.tasks.steps.writer import StepWriter
 
@@ -248,12 +246,16 @@ class StepLog:
 
         Its calls leave a batch that the task has opened, which could be stored after the step.
         """
+        own = self.table.options.get(step.key)
         try:
-            with assigned(current_step, (self, step)), assigned(current_batch, None), self.output.inside(step.label):
+            with (
+                repairing_connections(own.soft_time_limit if own else None, self.run.runtime.clock),
+                assigned(current_step, (self, step)),
+                assigned(current_batch, None),
+                self.output.inside(step.label),
+            ):
                 yield
         except Exception as error:
-            if isinstance(error, SoftTimeLimitExceeded) and not in_event_loop():
-                close_interrupted_connections()
             self.retries.note_failure(step, error)
             raise
 

@@ -11,14 +11,16 @@ import asyncio
 import inspect
 import math
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import SoftTimeLimitExceeded, TaskPredicate
 
+from outbox_core.common.django_threads import close_interrupted_connections, connections_in_transaction
 from outbox_core.common.user_code import is_async, reraise_shutdown
 from outbox_core.engine.model.cancellation import StopCheck, current_check
+from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import RetryLater
 
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
     from contextlib import AbstractContextManager
 
+    from outbox_core.common.system import Clock
     from outbox_core.feature_runtime import Runtime
 
 
@@ -46,6 +49,26 @@ def with_time_limit(function: Callable[..., Any], seconds: float, runtime: Runti
         return await_result(check, lambda: value) if inspect.isawaitable(value) else value
 
     return call_async if is_async(function) else call
+
+
+def repairing_connections(seconds: float | None, clock: Clock) -> AbstractContextManager[None]:
+    """Return a context manager that leaves Django's connections usable if the step's limit or the task's has passed."""
+    of_run = current_check.get()
+    left_s = min(seconds or math.inf, of_run.soft_left_s if of_run else math.inf)
+    return nullcontext() if left_s == math.inf or in_event_loop() else _repairing(clock.monotonic() + left_s, clock)
+
+
+@contextmanager
+def _repairing(limit_at: float, clock: Clock) -> Iterator[None]:
+    enclosing = connections_in_transaction()
+    try:
+        yield
+    except SoftTimeLimitExceeded:
+        limit_at = -math.inf  # The pool's timer starts slightly before the run's.
+        raise
+    finally:
+        if clock.monotonic() >= limit_at:  # The function may have caught the exception.
+            close_interrupted_connections(enclosing)
 
 
 @contextmanager
