@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import closing
-from functools import partial
 from secrets import token_hex
 from typing import TYPE_CHECKING
 
@@ -75,9 +74,19 @@ def _django_fixtures(request: pytest.FixtureRequest) -> set[str]:
 
 @pytest.fixture(autouse=True)
 def _install_before_the_worker_starts(request: pytest.FixtureRequest) -> None:
-    if "celery_app" not in request.fixturenames:
-        return
-    request.getfixturevalue("celery_outbox")
-    if has_no_broker(request.getfixturevalue("celery_app")):  # Celery would ping the worker with an ordinary task.
-        start = partial(worker.start_worker, perform_ping_check=False)
-        request.getfixturevalue("monkeypatch").setattr(worker, "start_worker", start)
+    if "celery_app" in request.fixturenames:
+        request.getfixturevalue("celery_outbox")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _start_workers_without_a_broker() -> Iterator[None]:
+    """Skip the ping with which Celery's fixtures check a worker. It is an ordinary task, so it needs a broker."""
+    start_worker = worker.start_worker
+
+    def start(app: Celery, *args: object, **options: object) -> object:
+        defaults = {"perform_ping_check": False} if has_no_broker(app) else {}
+        return start_worker(app, *args, **defaults | options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(worker, "start_worker", start)
+        yield

@@ -98,8 +98,41 @@ def celery_config():
 """
 
 
+SESSION_TESTS = """
+from contextlib import closing
+from secrets import token_hex
+
+import pytest
+from celery import shared_task
+
+from outbox_core import install
+from outbox_core.settings import Settings
+
+
+@shared_task(name="shop.double")
+def double(number):
+    return 2 * number
+
+
+@pytest.fixture(scope="session")
+def installed(celery_session_app, outbox_mongo_url):
+    settings = Settings(mongo_url=outbox_mongo_url, mongo_db=f"test_{token_hex(8)}")
+    with closing(install(celery_session_app, settings, durable=["shop.*"])):
+        yield
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_the_sessions_worker(installed, celery_session_worker, number):
+    assert double.delay(number).get(30, interval=0.02) == 2 * number
+"""
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("tests", [TESTS, SQL_TESTS, TESTS + NO_BROKER], ids=["MongoDB", "PostgreSQL", "no broker"])
+@pytest.mark.parametrize(
+    "tests",
+    [TESTS, SQL_TESTS, TESTS + NO_BROKER, SESSION_TESTS + NO_BROKER],
+    ids=["MongoDB", "PostgreSQL", "no broker", "session without a broker"],
+)
 def test_the_fixtures_run_durable_tasks_isolate_tests_and_leave_no_thread(tmp_path, mongo_server, tests):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_shop.py").write_text(tests)
