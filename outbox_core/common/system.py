@@ -41,6 +41,19 @@ _MAX_DEFER_S = 1.0
 
 _MIN_DELAY_S = 1e-6
 
+_FRAGILE = (
+    # These would swallow the error, or report it as another.
+    "celery.utils.saferepr.",
+    "kombu.serialization.",
+    "kombu.utils.encoding.",
+    "threading.Thread.start",
+    # These would leave a lock or a context variable in the wrong state.
+    "threading.Condition._",
+    "pymongo._csot._TimeoutContext.",
+    "outbox_core.engine.run.running.assigned.",
+)
+"""Prefixes of the names of functions that are not interrupted, even in the code that they call."""
+
 
 _writer = PerProcess(partial(secrets.token_hex, 16))
 
@@ -94,7 +107,7 @@ class Interrupt:
         return nullcontext()
 
     def relaying(self, error: type[Exception]) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
-        """Return a context manager that raises the `error` of a pool's time limit again if a finalizer discards it."""
+        """Return a context manager that keeps the `error` of a pool's time limit from being lost or doing damage."""
         return nullcontext()
 
 
@@ -132,7 +145,7 @@ class SignalInterrupt(Interrupt):
 
     Works only in the main thread, where prefork workers run tasks. Does nothing in other threads or without
     `setitimer`. It interrupts sleeps, socket waits and Python code, but not C code that never checks for signals. The
-    interrupt is briefly deferred while `may_interrupt` returns False for the current frame.
+    interrupt is briefly deferred in a fragile function, and while `may_interrupt` returns False for the current frame.
     """
 
     def __init__(self, may_interrupt: Callable[[FrameType | None], bool] = lambda _: True) -> None:
@@ -154,8 +167,13 @@ class SignalInterrupt(Interrupt):
         return _AlarmBlock([_Alarm(error, seconds, seconds, self._may_interrupt)])
 
     def relaying(self, error: type[Exception]) -> AbstractContextManager[None]:
-        """Return a context manager that uses the timer only after a finalizer has discarded the error."""
-        return _AlarmBlock([_Alarm(error, math.inf, math.inf, self._may_interrupt)])
+        """Return a context manager that uses the timer only if the error is deferred, or a finalizer discards it."""
+        handler: Any = signal.getsignal(signal.SIGUSR1) if hasattr(signal, "SIGUSR1") else None
+        is_pools = getattr(handler, "__module__", None) == "billiard.pool"
+        if is_pools and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGUSR1, partial(_timer.relay, handler))
+        # The pool may kill the process a second later, so the error is deferred for less than that.
+        return _AlarmBlock([_Alarm(error, math.inf, math.inf, self._may_interrupt, max_defer_s=_MAX_DEFER_S / 2)])
 
 
 @dataclass(eq=False)
@@ -167,7 +185,17 @@ class _Alarm:
     period_s: float
     may_interrupt: Callable[[FrameType | None], bool]
     args: tuple[object, ...] = ()
+    max_defer_s: float = _MAX_DEFER_S
     due_at: float = math.inf
+
+    def is_safe_in(self, frame: FrameType | None) -> bool:
+        """Return whether the error may be raised in this frame."""
+        caller = frame
+        while caller is not None:
+            if f"{caller.f_globals.get('__name__')}.{caller.f_code.co_qualname}".startswith(_FRAGILE):
+                return False
+            caller = caller.f_back
+        return self.may_interrupt(frame)
 
 
 class _Timer:
@@ -205,12 +233,21 @@ class _Timer:
         if not self.alarms or (frame is not None and frame.f_code in _OWN_CODE):
             return
         alarm = min(self.alarms, key=attrgetter("due_at"))
-        if not alarm.may_interrupt(frame) and time.monotonic() < alarm.due_at + _MAX_DEFER_S:
+        if not alarm.is_safe_in(frame) and time.monotonic() < alarm.due_at + alarm.max_defer_s:
             signal.setitimer(signal.ITIMER_REAL, _DEFER_S, _REPEAT_S)
             return
         alarm.due_at = time.monotonic() + alarm.period_s
         self.update()
         raise alarm.error(*alarm.args)
+
+    def relay(self, handler: Callable[[int, FrameType | None], object], number: int, frame: FrameType | None) -> None:
+        """Call the pool's handler for its soft limit. At an unsafe moment, set the alarm of `relaying` instead."""
+        alarm = next((one for one in self.alarms if one.first_s == math.inf), None)
+        if alarm is None or alarm.is_safe_in(frame):
+            handler(number, frame)
+        else:
+            alarm.due_at = time.monotonic()
+            self.update()
 
 
 _timer = _Timer()

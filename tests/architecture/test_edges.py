@@ -80,6 +80,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/steps/errors.py",
     "outbox_core/tasks/steps/models.py",
     "outbox_core/tasks/steps/outcomes.py",
+    "outbox_core/tasks/steps/sent.py",  # An argument's `__repr__` is user code.
     "outbox_core/tasks/undo/calling.py",
     "outbox_core/telemetry/otel.py",
     "outbox_core/webhook/secrets.py",

@@ -8,12 +8,21 @@ import socket
 import sys
 import threading
 import time
+import uuid
+from contextvars import copy_context
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
+import pymongo
 import pytest
+from billiard.pool import soft_timeout_sighandler
+from celery.exceptions import SoftTimeLimitExceeded
+from celery.utils.saferepr import saferepr
+from kombu.serialization import dumps
+from pymongo import _csot
 
+from outbox_core.common.background import result_within
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntropy
 from outbox_core.engine.model.hints import NoHints
@@ -339,3 +348,43 @@ def test_a_pools_limit_that_a_finalizer_discards_is_raised_again(alarms):
         with pytest.raises(KeyError):
             (Interrupted() and None, sleep())
     assert (sys.unraisablehook, signal.getsignal(signal.SIGALRM), alarms) == (hook, handler, [])
+
+
+def use_a_timeout():
+    with pymongo.timeout(5):
+        pass
+
+
+@pytest.mark.promise("T31")
+@pytest.mark.parametrize(
+    ("where", "call"),
+    [
+        ("_TimeoutContext.__exit__", use_a_timeout),
+        ("UUID.__repr__", lambda: saferepr([uuid.uuid4()])),
+        ("JSONEncoder.default", lambda: dumps(uuid.uuid4(), "json")),
+        ("Event.wait", lambda: result_within(5, "test", int)),
+    ],
+)
+def test_a_pools_limit_is_deferred_where_it_would_be_lost_or_leave_a_deadline(alarms, request, where, call):
+    previous = signal.signal(signal.SIGUSR1, soft_timeout_sighandler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGUSR1, previous))
+    reached = []
+
+    def deliver(frame, _event, _result):
+        if frame.f_code.co_qualname == where:
+            sys.setprofile(None)
+            with mock.patch("signal.setitimer", return_value=(0, 0)):  # The test decides when the timer rings.
+                signal.getsignal(signal.SIGUSR1)(signal.SIGUSR1, frame)
+
+    def run():
+        with SignalInterrupt(may_interrupt).relaying(SoftTimeLimitExceeded):
+            sys.setprofile(deliver)
+            call()
+            reached.append(_csot.get_timeout())
+            signal.raise_signal(signal.SIGALRM)
+
+    with pytest.raises(SoftTimeLimitExceeded):
+        copy_context().run(run)
+    assert (reached, alarms) == ([None], [])
+    with pytest.raises(SoftTimeLimitExceeded):  # Outside the block, the pool's handler works as before.
+        signal.raise_signal(signal.SIGUSR1)

@@ -27,6 +27,7 @@ from celery.result import ResultBase, result_from_tuple
 from kombu.utils.encoding import safe_repr
 
 from outbox_core.base import OutboxBase
+from outbox_core.common.user_code import catchable
 from outbox_core.errors import DefinitiveError
 from outbox_core.tasks.results import bind_to_tenants, bound_tenants
 from outbox_core.tasks.sending.block import current_batch
@@ -104,7 +105,10 @@ def _content(value: object) -> Any:
         return sorted(map(repr, value))
     if not callable(value) and (attributes := getattr(value, "__dict__", None)):
         return [type(value).__qualname__, attributes]
-    return safe_repr(value)  # type: ignore[no-untyped-call]
+    try:
+        return repr(value)
+    except catchable():  # `safe_repr` alone would swallow a time limit that ends a slow `__repr__`.
+        return safe_repr(value)  # type: ignore[no-untyped-call]
 
 
 def _as_json(result: Any) -> str:

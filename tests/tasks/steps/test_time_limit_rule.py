@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
@@ -11,6 +12,7 @@ from kombu import serialization
 from outbox_core import RetryLater, install
 from outbox_core.common.system import SignalInterrupt, SystemClock
 from outbox_core.engine.model.cancellation import current_check
+from outbox_core.tasks.steps.sent import digest_of
 from outbox_core.tasks.steps.time_limit import with_time_limit
 
 pytestmark = pytest.mark.promise("T31")
@@ -141,3 +143,9 @@ def test_a_limit_that_arrives_during_a_call_reaches_the_caller(app, request, whe
     options = {"ordering_key": interrupted} if where == "key function" else {"serializer": "interrupted"}
     with pytest.raises(SoftTimeLimitExceeded):
         app.task(name="mail", **options)(lambda: None).delay()
+
+
+def test_a_limit_that_arrives_in_the_repr_of_an_argument_reaches_the_caller():
+    argument = type("Lazy", (), {"__repr__": raising(SoftTimeLimitExceeded()), "__str__": lambda _: "lazy"})()
+    with pytest.raises(SoftTimeLimitExceeded):
+        digest_of(SimpleNamespace(what="mail", identity=lambda: [argument]))
