@@ -18,7 +18,7 @@ from outbox_core.engine.limits.controls import KnownControls
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.effect import LAUNCH, TASK
 from outbox_core.engine.model.flow import NO_FLOW, Flow
-from outbox_core.engine.model.stored_queues import named_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.telemetry.context import LogThrottle, Spans
 from outbox_core.telemetry.meters import Meters
 
@@ -43,7 +43,7 @@ class Handler(Protocol):
 class EngineTask(Handler, Protocol):
     """A durable task that this process can run."""
 
-    def name_and_queue(self, queue: str) -> tuple[str, str]:
+    def name_and_queue(self, queue: StoredQueue) -> tuple[str, str]:
         """Return Celery's names for the task and for a stored queue."""
 
 
@@ -139,7 +139,7 @@ class EngineRuntime:
 
     def named_queue(self, queue: str) -> str:
         """Return a stored queue with this process's default queue filled in, if it names no queue."""
-        return named_queue(queue, self.default_queue)
+        return str(StoredQueue.parse(queue).named(self.default_queue))
 
     def handler(self, bot_id: str) -> Handler | None:
         """Return this process's code for a task or bot, or None if it has none."""

@@ -7,6 +7,7 @@ other claims do not read. `overtaking.py` lets other URLs pass the deliveries th
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, cast
 
@@ -15,13 +16,7 @@ from outbox_core.engine.limits.controls import Hold
 from outbox_core.engine.model.flow import Placement
 from outbox_core.engine.model.job import Result
 from outbox_core.engine.model.outcomes import Failed, Rerouted
-from outbox_core.engine.model.stored_queues import (
-    broker_queue,
-    endpoint_of,
-    limited_queue,
-    limiter_key,
-    moved_queue,
-)
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.events.endpoints import endpoint_key
 from outbox_core.events.launching import EventJob, bot_of
 from outbox_core.events.overtaking import Overtaking
@@ -97,11 +92,11 @@ class Endpoints(Gate):
         if bot is None or not bot.sends_webhooks:
             return ""
         url = cast("EventJob", job).subscription.vars.get("url")
-        return limited_queue(broker_queue(self._runtime.named_queue(job.effect.queue)), endpoint_key(url))
+        return str(StoredQueue(job.effect.queue.name or self._runtime.default_queue, key=endpoint_key(url)))
 
     def room(self, queue: str, wanted: int) -> int:
         """Return how many more deliveries of a URL's stored queue may start. Other queues have no limit here."""
-        if not endpoint_of(queue):
+        if not StoredQueue.parse(queue).endpoint:
             self._overtaking.advance_some(self.slow)
             return wanted
         return min(wanted, self._room(self._deliveries(), queue))
@@ -143,13 +138,14 @@ class Endpoints(Gate):
         return list(filter(self._held.is_waiting, jobs))
 
     def _remaining_hold(self, job: Job) -> timedelta:
-        hold = self._runtime.controls.stored.holds.get(limiter_key(self.queue_of(job)), Hold())
+        hold = self._runtime.controls.stored.holds.get(StoredQueue.parse(self.queue_of(job)).key, Hold())
         return max(hold.until - job.now(), timedelta(0))
 
     def _deferral(self, job: Job) -> Outcome:
         queue = job.effect.queue
-        if endpoint_of(queue) or not self._runtime.quotas(limiter_key(queue)):
-            return Rerouted(Placement(moved_queue(self.queue_of(job), broker_queue(queue)), job.effect.rank))
+        if queue.endpoint or not self._runtime.quotas(queue.key):
+            moved = replace(StoredQueue.parse(self.queue_of(job)), name=queue.name)
+            return Rerouted(Placement(str(moved), job.effect.rank))
         # It must stay in the stored queue of its bot's limit.
         if remaining := self._remaining_hold(job):
             return postpone_delivery(job, remaining, "its endpoint has asked for a pause")

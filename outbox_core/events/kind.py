@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, cast
 from outbox_core.boards.projecting import check_projection, project_move
 from outbox_core.engine.model import effect as effects
 from outbox_core.engine.model.outcomes import ENQUEUED, THIS_WORKER, Delivered, PassedOver
-from outbox_core.engine.model.stored_queues import is_separate
 from outbox_core.errors import TransientError
 from outbox_core.events.backfill_launches import record_backfilled
 from outbox_core.events.batches import run_launches
@@ -137,7 +136,7 @@ def _read_contexts(
         claimed = [job.effect for job in tenant_jobs]
         context = read_context(store, claimed, pauses[tenant_id], shared.get(tenant_id))
         record_backfilled(store, claimed, context.events)
-        if claim.more or is_separate(claimed[0].queue):
+        if claim.more or claimed[0].queue.key:
             _pause_queued(store, claimed, context)
         for job in tenant_jobs:
             job.context = context.only(job.effect)

@@ -38,7 +38,7 @@ from outbox_core.engine.model.outcomes import (
 )
 from outbox_core.engine.model.repeats import WEBHOOK_ID, LaunchName
 from outbox_core.engine.model.states import DONE
-from outbox_core.engine.model.stored_queues import broker_queue, endpoint_of, limiter_key, moved_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import holds
 from outbox_core.engine.run.coroutines import run_coroutine
 from outbox_core.engine.run.running import (
@@ -202,7 +202,7 @@ def _may_have_run(effect: Effect, event: Event | Undecodable | None) -> bool:
 
     A delivery enters its endpoint's queue only through a claim that does not run it (`endpoint_gate.py`).
     """
-    first_claim_to_run = 2 if endpoint_of(effect.queue) else 1
+    first_claim_to_run = 2 if effect.queue.endpoint else 1
     is_repeated = effect.claims > first_claim_to_run
     return is_repeated or not isinstance(event, Event) or _may_be_recreated(event, effect.created_at)
 
@@ -264,7 +264,7 @@ def _was_dropped(job: EventJob) -> bool:
 def _for_other_workers(runtime: Runtime, job: EventJob) -> Outcome:
     """Move the launch of an unknown task to that task's queue, if it was stored before the queue was known."""
     subscription = job.subscription
-    is_elsewhere = subscription.route and subscription.route.queue != broker_queue(job.effect.queue)
+    is_elsewhere = subscription.route and subscription.route.queue != job.effect.queue.name
     if is_elsewhere and job.effect.moved_to is None and not missing_event(job):
         placement = placement_of(runtime, subscription, job.event, keyed=not job.effect.ordering_key)
         return Rerouted(next_placement(job.effect, placement or Placement()))
@@ -332,9 +332,9 @@ def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscriptio
         return replace(failed, error=f"ordering_key failed: {failed.error}", definitive=True)
     wanted = next_placement(effect, wanted or Placement())
     if effect.moved_to is not None:
-        wanted = replace(wanted, queue=moved_queue(wanted.queue, effect.moved_to))
-    lacks_limit = limiter_key(wanted.queue) not in {"", limiter_key(effect.queue)}
-    lacks_queue = wanted.queue not in {"", runtime.default_queue} and not effect.queue
+        wanted = replace(wanted, queue=str(replace(StoredQueue.parse(wanted.queue), name=effect.moved_to)))
+    lacks_limit = StoredQueue.parse(wanted.queue).key not in {"", effect.queue.key}
+    lacks_queue = wanted.queue not in {"", runtime.default_queue} and effect.queue == StoredQueue()
     return Rerouted(wanted) if must_move or wanted.key or lacks_limit or lacks_queue else None
 
 
@@ -570,7 +570,7 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
     if effect.rank == BACKFILL_RANK:
         task = replace(task, rank=BACKFILL_RANK)
     if effect.moved_to is not None:
-        task = replace(task, queue=moved_queue(task.queue, effect.moved_to))
+        task = replace(task, queue=str(replace(StoredQueue.parse(task.queue), name=effect.moved_to)))
     dependent = not (subscription.declared or task.unique)  # Other calls may be merged into a unique task.
     origin = Origin(effect.sub_id, effect.event_id, effect.seq, dependent, provisional=provisional)
     trace = without_tags(effect.trace) | only_tags(task.trace)

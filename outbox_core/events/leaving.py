@@ -12,6 +12,7 @@ queue is moved to the default queue of the service that it belongs to.
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +21,6 @@ from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import Attributes, Effect, Snapshot
 from outbox_core.engine.model.flow import Placement
 from outbox_core.engine.model.outcomes import Rerouted
-from outbox_core.engine.model.stored_queues import broker_queue, is_separate, left_queue, moved_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
 from outbox_core.events.moving import is_untouched, may_have_started
@@ -69,13 +69,13 @@ class Leaving:
         """
         effect = job.effect
         if owner := queue_of_owner(self._store, self._runtime, effect):
-            return Rerouted(Placement(moved_queue(effect.queue, owner), effect.rank))
+            return Rerouted(Placement(str(replace(effect.queue, name=owner)), effect.rank))
         with suppress(AccessDeniedError):  # Without their reports, no other workers are known.
             if code := self._needed_code(job):
-                queue = left_queue(effect.queue, code)
+                queue = str(effect.queue.left_for(code))
                 self._ignore(queue, job)
-                if code == effect.name and is_separate(effect.queue):  # The task's workers move it back there.
-                    self._ignore(effect.queue, job)
+                if code == effect.name and effect.queue.key:  # The task's workers move it back there.
+                    self._ignore(str(effect.queue), job)
                 return Rerouted(Placement(queue, effect.rank))
         return None
 
@@ -171,7 +171,7 @@ class Leaving:
 
     def _consumers(self, effect: Effect) -> list[Worker]:
         """Return the live workers that consume the effect's Celery queue."""
-        return [worker for worker in self._workers if worker.alive and worker.consumes(broker_queue(effect.queue))]
+        return [worker for worker in self._workers if worker.alive and worker.consumes(effect.queue.name)]
 
     @cached_property
     def _workers(self) -> Sequence[Worker]:

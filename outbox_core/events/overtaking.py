@@ -12,7 +12,6 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.dispatch.pacing import SearchGap
-from outbox_core.engine.model.stored_queues import endpoint_of
 from outbox_core.engine.run import timings
 from outbox_core.events.store import Backlog
 
@@ -45,8 +44,8 @@ class Overtaking:
     def note_claimed(self, job: Job) -> None:
         """Plan a search if a delivery has waited in a queue with those of other endpoints."""
         effect = job.effect
-        if not endpoint_of(effect.queue) and job.claimed_at - effect.due_at >= _OLD:
-            backlog = Backlog(effect.queue, effect.rank)
+        if not effect.queue.endpoint and job.claimed_at - effect.due_at >= _OLD:
+            backlog = Backlog(str(effect.queue), effect.rank)
             self._fronts[effect.tenant_id, backlog] = effect.due_at
 
     def advance_some(self, slow: Container[tuple[str, str]]) -> None:

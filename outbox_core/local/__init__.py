@@ -20,7 +20,7 @@ from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import is_parked
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
@@ -143,7 +143,7 @@ class LocalOutbox(Outbox):
                 if not queue or self.closed_queues.until(queue):
                     continue
                 # A claim from lines chooses the tenants itself, and the listed ones may all be paused.
-                for tenant in [ANY_TENANT] if is_parked(queue) else tenants:
+                for tenant in [ANY_TENANT] if StoredQueue.parse(queue).is_parked else tenants:
                     report = self.run_slice(tenant, queue=queue)
                     progressed |= report is not None and (report.claimed > 0 or report.more)
             if not self._turns.run_queued():

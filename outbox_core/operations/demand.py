@@ -13,7 +13,7 @@ from outbox_core.engine.limits.claiming.rules import rules_digest
 from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.limits.lines import LONGEST_SLEEP
 from outbox_core.engine.limits.turns import LimiterRef
-from outbox_core.engine.model.stored_queues import is_entry, is_keyed, limiter_key, queue_label, unlimited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.limits.reading import declared_quotas, needed_quotas
 from outbox_core.store import QueueDemand
@@ -89,7 +89,7 @@ class _Work:
         """Estimate what one call costs under a limit, or return None if the calls have no costs."""
         if quota.per_key:
             return charge_for(demand.charges, quota.key).cost
-        return self._mean_costs.get((limiter_key(demand.queue), quota.key))
+        return self._mean_costs.get((StoredQueue.parse(demand.queue).key, quota.key))
 
     @cached_property
     def _mean_costs(self) -> dict[tuple[str, str], float]:
@@ -98,14 +98,14 @@ class _Work:
         for call in self._sample:
             for charge in call.charges:
                 if charge.cost is not None:
-                    costs[limiter_key(call.queue), charge.limit].append(charge.cost)
+                    costs[call.queue.key, charge.limit].append(charge.cost)
         return {key: fmean(values) for key, values in costs.items()}
 
     def _read_demands(self) -> list[QueueDemand]:
         """Where a limit is per key, a sample of single calls replaces the count of due ones."""
         store = self._store
         counted = store.metrics.demand(self.now)
-        keyed = sorted({demand.queue for demand in counted if demand.due and is_keyed(demand.queue)})
+        keyed = sorted({demand.queue for demand in counted if demand.due and StoredQueue.parse(demand.queue).is_keyed})
         parked = store.limited_calls.parked_queues()
         if not (keyed or parked):
             return list(counted)
@@ -116,25 +116,25 @@ class _Work:
             self._sample += calls
             if any(quota.per_key for quota in needed_quotas(self._quotas, queue)):
                 single += calls
-        replaced = {call.queue for call in single}
+        replaced = {str(call.queue) for call in single}
         for queue in parked:
             calls = self._first_of_due_lines(queue, paused)
             self._sample += calls
             single += calls
         kept = [one._replace(due=0) if one.queue in replaced and not one.charges else one for one in counted]
         kept += self._for_unread_calls(single)
-        return [*kept, *(QueueDemand(one.queue, one.tenant_id, 0, 1, self.now, one.charges) for one in single)]
+        return [*kept, *(QueueDemand(str(one.queue), one.tenant_id, 0, 1, self.now, one.charges) for one in single)]
 
     def _for_unread_calls(self, sample: Sequence[StoredEffect]) -> Iterator[QueueDemand]:
         """Want a process for each entry queue that has more than was read. Only a worker gets past its full keys."""
-        for queue, count in Counter(call.queue for call in sample).items():
-            if is_entry(queue) and count == _SAMPLE:
-                yield QueueDemand(unlimited_queue(queue), "", 0, 1, self.now)
+        for queue, count in Counter(str(call.queue) for call in sample).items():
+            if StoredQueue.parse(queue).is_entry and count == _SAMPLE:
+                yield QueueDemand(str(StoredQueue.parse(queue).shared), "", 0, 1, self.now)
 
     def _first_of_due_lines(self, queue: str, paused: Sequence[str]) -> list[StoredEffect]:
         """After a change of a whole limit, every line counts until a worker has computed its time again."""
         calls = self._store.limited_calls
-        quotas = limiter_key(queue) in self._quotas and needed_quotas(self._quotas, queue)
+        quotas = StoredQueue.parse(queue).key in self._quotas and needed_quotas(self._quotas, queue)
         is_outdated = quotas and calls.has_outdated_line(queue, rules_digest(quotas, self._whole_controls))
         until = self.now + LONGEST_SLEEP if is_outdated else self.now
         return [line.call for line in calls.due_lines(queue, until, _SAMPLE, paused)]
@@ -176,7 +176,7 @@ class _Estimate:
 
     def add(self, demand: QueueDemand) -> None:
         """Count the processes for one tenant's work in one stored queue."""
-        queue = queue_label(demand.queue, self._default_queue)
+        queue = StoredQueue.parse(demand.queue).label(self._default_queue)
         refs = self._work.refs(demand)
         ready = self._ready_runs(demand, refs)
         allowed = [ready, *(count for ref in refs for count in self._allowed_starts(demand, ref))]
@@ -194,7 +194,7 @@ class _Estimate:
             self._starting_by_limiter[ref.key] += starting
 
     def _batch_of(self, demand: QueueDemand) -> tuple[int, float]:
-        return self._batches.get(limiter_key(demand.queue), (1, 0.0))
+        return self._batches.get(StoredQueue.parse(demand.queue).key, (1, 0.0))
 
     def _ready_runs(self, demand: QueueDemand, refs: Sequence[LimiterRef]) -> int:
         """Count the due runs, unless a limit is held or its lasting permits are in use.
@@ -220,7 +220,7 @@ class _Estimate:
         elif quota.concurrency:
             yield quota.concurrency - self._by_limiter[ref.key] - demand.running
         if quota.rate and (cost := self._cost_of_run(demand, quota)):
-            yield self._allowed_by_rate(limiter_key(demand.queue), quota.rate / cost, ref.key)
+            yield self._allowed_by_rate(StoredQueue.parse(demand.queue).key, quota.rate / cost, ref.key)
 
     def _cost_of_run(self, demand: QueueDemand, quota: Quota) -> float:
         cost = self._work.mean_cost(demand, quota)

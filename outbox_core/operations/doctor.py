@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import Finding, subjects_of
 from outbox_core.common.ids import TASKS
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import Service
 from outbox_core.engine.mongo.errors import has_timed_out
 from outbox_core.engine.mongo.features import lacks_index
@@ -213,7 +213,8 @@ class Doctor:
     def _in_use(self) -> _InUse:
         bots = bots_in_use(driver_database(self._outbox.store))
         store = self._outbox.store
-        queues = {*map(broker_queue, store.limited_calls.needing_workers(store.maintenance.due_queues()))}
+        due = store.limited_calls.needing_workers(store.maintenance.due_queues())
+        queues = {StoredQueue.parse(queue).name for queue in due}
         queues |= {bot.flow.queue for bot in registry if bot.bot_id in bots}
         # Another service's workers may use another broker, and so not answer.
         queues -= {queue for worker in self._services.others if worker.alive for queue in worker.queues}

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.ids import effect_label
 from outbox_core.common.payload import stored_time
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue, is_entry, is_parked, is_separate
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import default_queue
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.check_results import MAX_LISTED, CheckResult
@@ -71,15 +71,15 @@ class OverdueCalls:
     def _in_queues(self) -> Iterator[_Wait]:
         paused = {pause.scope.tenant_id for pause in self._pauses if pause.scope.kind is PauseKind.TENANT}
         tenants_by_queue = self._store.maintenance.due_queues(OVERDUE_AFTER.total_seconds(), with_default=True)
-        for queue in sorted(tenants_by_queue, key=is_separate)[:_MAX_QUEUES]:
+        for queue in sorted(tenants_by_queue, key=lambda one: bool(StoredQueue.parse(one).key))[:_MAX_QUEUES]:
             tenants = [tenant for tenant in tenants_by_queue[queue] if tenant not in paused][:_MAX_TENANTS]
             found = filter(None, (self._effects.next_in(queue, tenant) for tenant in tenants))
             oldest = max(filter(self._may_run, found), key=self._waited, default=None)
-            if oldest and is_entry(queue) and not self._store.limited_calls.needing_workers([queue]):
+            if oldest and StoredQueue.parse(queue).is_entry and not self._store.limited_calls.needing_workers([queue]):
                 yield self._intended(oldest)
-            elif is_parked(queue) and (first := self._first_of_overdue_line(queue, paused)):
+            elif StoredQueue.parse(queue).is_parked and (first := self._first_of_overdue_line(queue, paused)):
                 yield self._in_queue(first)
-            elif oldest and is_parked(queue):
+            elif oldest and StoredQueue.parse(queue).is_parked:
                 yield self._intended(oldest)
             elif oldest:
                 yield self._in_queue(oldest)
@@ -111,7 +111,7 @@ class OverdueCalls:
         return self._waited(effect) >= OVERDUE_AFTER + timedelta(seconds=filling_s)
 
     def _due_text(self, effect: StoredEffect) -> str:
-        queue = broker_queue(effect.queue) or default_queue(self._context(effect).workers or ())
+        queue = effect.queue.name or default_queue(self._context(effect).workers or ())
         return f"a call of {effect.name or effect.kind} in queue {queue} has been due for {span(self._waited(effect))}"
 
     def _intended(self, effect: StoredEffect) -> _Wait:

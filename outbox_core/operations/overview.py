@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.engine.model.stored_queues import queue_label
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.errors import OutboxError
@@ -59,7 +59,7 @@ def with_tasks_demand(overview: Overview, store: Store, runtime: Runtime) -> Ove
 def _labelled(counts: Mapping[str, int], default_queue: Callable[[], str]) -> dict[str, int]:
     labelled: Counter[str] = Counter()
     for queue, count in counts.items():
-        labelled[queue_label(queue, default_queue())] += count
+        labelled[StoredQueue.parse(queue).label(default_queue())] += count
     return dict(labelled)
 
 

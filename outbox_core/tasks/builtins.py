@@ -52,7 +52,7 @@ from outbox_core.engine.model.effect import (
     id_taken,
 )
 from outbox_core.engine.model.outcomes import CANCELLED
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chord_writes import ChordEnded
 from outbox_core.engine.workflows.chords import (
@@ -247,7 +247,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
 def _queue_of_other_service(task: _OwnTask, chord: Chord, body: Any) -> str:
     """Return the default queue of the service that has a chord's body, if this one lacks it and no queue is named."""
     run = task.attempt.run
-    if broker_queue(run.effect.queue):
+    if run.effect.queue.name:
         return ""
     unknown = {task_bot_id(one["task"]) for one in walk(body) if task_of(task.app, one) is None}
     if not unknown:
@@ -464,7 +464,7 @@ def _deliver(self: _OwnTask, task_id: str, *fields: str) -> None:
             raise self.retry(countdown=min(max(waited_s / 10, 1.0), _LONGEST_SIGNAL_GAP_S))
         is_delivered = deliver_signal(run.store, run.runtime.checks, task_id, signal)  # It may just have been called.
     if is_delivered:
-        run.announce(run.effect.queue)
+        run.announce(str(run.effect.queue))
     else:
         _logger.warning("task %s finished before its signal %r was delivered", task_id, signal.name)
 
@@ -506,7 +506,7 @@ def _end_replaced(self: _OwnTask, *task_ids: str) -> None:
         report_unread_signals(run.store, ended)
         results = [[task_id, "", ""] for task_id in ended]
         run.follow_ons.append(
-            storing_revoked(run.entropy, run.effect.tenant_id, broker_queue(run.effect.queue), results)
+            storing_revoked(run.entropy, run.effect.tenant_id, StoredQueue(run.effect.queue.name), results)
         )
 
 

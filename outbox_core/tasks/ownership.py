@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import task_bot_id, task_key
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import ACCUMULATE, DISCARDED_CALL, FAIL_CANVAS, MAP, PUBLISH, STARMAP
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.model.workers import belongs_to_sender, queue_of_service_with
 from outbox_core.engine.workflows.ending import END_CANVAS, STORE_RESULT, STORE_REVOKED, WRITE_RESULT
 from outbox_core.engine.workflows.places import Place, stored_place
@@ -33,7 +32,7 @@ NEED_THEIR_APP = frozenset(
 
 def queue_of_owner(store: Store, runtime: Runtime, effect: Effect) -> str:
     """Return the default queue of the other service that must run an effect, or "". May raise TransientError."""
-    if broker_queue(effect.queue) or effect.default_queue == runtime.default_queue:
+    if effect.queue.name or effect.default_queue == runtime.default_queue:
         return ""
     if effect.call is None or effect.name not in NEED_THEIR_APP:
         is_senders = belongs_to_sender(store.workers, effect.name, effect.default_queue, runtime.default_queue)

@@ -31,7 +31,6 @@ from outbox_core.engine.keys.unique import receipt_key
 from outbox_core.engine.model.chunks import is_large, split
 from outbox_core.engine.model.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.running import assigned, current_tenant, tenants_to_search
 from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.engine.workflows.ending import STORE_RESULT
@@ -149,7 +148,7 @@ class OutboxBackend(KeyValueHooks):
             self._store_own(attempt, meta)
         elif attempt.is_ending and state in states.PROPAGATE_STATES:
             # The failure of a later step, or of a chord's body, is stored with this task's outcome.
-            queue = broker_queue(attempt.run.effect.queue) or self.app.conf.task_default_queue
+            queue = attempt.run.effect.queue.name or self.app.conf.task_default_queue
             shown = f"({task_id!r}, ...)"  # The error may quote a secret of the task that has failed.
             with attempt.following():
                 self.app.tasks[STORE_RESULT].apply_async((task_id, self._meta_text(meta)), queue=queue, argsrepr=shown)

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.outcomes import ENQUEUED, DropReason, bounded
 from outbox_core.engine.model.states import DONE
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.errors import OutboxError, UnreachableError
 from outbox_core.telemetry.context import LogThrottle
 from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST, Alarm, Count, Failure, Meters, Raised
@@ -101,7 +100,7 @@ class StoredMeters(Meters):
             return
         by_name, by_queue = (By.NAME, By.QUEUE) if effect.call else (By.BOT, By.BOT_QUEUE)
         name = effect.bot_id if is_built_in(effect.bot_id) else self._label(by_name, effect.bot_id or effect.kind)
-        runs = self._runs[Series(by_name, name), Series(by_queue, self._label(by_queue, broker_queue(effect.queue)))]
+        runs = self._runs[Series(by_name, name), Series(by_queue, self._label(by_queue, effect.queue.name))]
         if failed:
             runs.errors += 1
         elif settlement.edge is DONE or settlement.outcome in _ENDED_BY_TASK:

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from outbox_core import Batch, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.cli import outbox as commands
 from outbox_core.engine.limits.claiming.admission import Admission
-from outbox_core.engine.model.stored_queues import limited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from tests.events.backfilling import by_subject, publish
 
 pytestmark = pytest.mark.promise("E67", "E68")
@@ -83,7 +83,7 @@ def test_the_holder_of_a_live_events_key_passes_the_backfill(kit, add_task, seen
     add_task(rate_limit="1/m", ordering_key=by_subject)
     kit.backfill("index")
     kit.drain_and_run_all()
-    queue = limited_queue("celery", "index")
+    queue = str(StoredQueue("celery", key="index"))
     last = kit.outbox.effect(kit.outbox.tenant("test").effects.next_in_queue(queue, 5)[-1])["origin"]["seq"] - 1
     publish(kit, "live", subject=f"key-{last}")
     kit.run_to_the_end()
@@ -109,7 +109,7 @@ def test_a_limit_across_tenants_serves_live_work_first(kit, add_task):
     for tenant in "abcde":
         kit.outbox.drain_tenant(tenant)
         kit.outbox.run_slice(tenant)
-    admission = Admission.of(kit.outbox.store, kit.outbox.runtime, limited_queue("celery", "index"))
+    admission = Admission.of(kit.outbox.store, kit.outbox.runtime, str(StoredQueue("celery", key="index")))
     (claimed,) = admission.claim(["a"], 1).claim.effects
     assert (claimed.tenant_id, claimed.call.origin.seq) == ("e", 2)
 

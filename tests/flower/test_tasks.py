@@ -12,6 +12,7 @@ from celery.schedules import crontab
 
 from outbox_core import DurableTask
 from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.flower import display
@@ -73,7 +74,7 @@ def test_cancelling_names_the_call_that_holds_further_members(client, outbox, mo
     calls = [
         NewTask(tenant_id="default", task_id=one, bot_id="shop.charge", message="{}", follows=True) for one in "ab"
     ]
-    outbox.enqueue_many(batches.in_batches(outbox.runtime.entropy, "", calls))
+    outbox.enqueue_many(batches.in_batches(outbox.runtime.entropy, StoredQueue(), calls))
     page = submit(client, form_of(client, "/outbox/action?do=cancel-tasks&name=shop.charge"))
     assert "1 cancelled, 1 failed" in page
     assert "outbox.store_calls holds tasks that may match (1)" in page

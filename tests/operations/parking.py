@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core import Limit
 from outbox_core.engine.limits.lines import ANY_TENANT
-from outbox_core.engine.model.stored_queues import is_parked
+from outbox_core.engine.model.stored_queues import StoredQueue
 from tests.harness.on_mongo import MongoHarness
 
 WHO = {"by": "ann", "why": "test"}
@@ -34,7 +34,7 @@ class Crawler:
         self.work()
         results = [self.fetch.apply_async([host], **options) for _ in range(count)]
         self.work()
-        assert all(is_parked(self.row(result)["queue"]) for result in results)
+        assert all(StoredQueue.parse(self.row(result)["queue"]).is_parked for result in results)
         return results
 
     def work(self):
@@ -45,7 +45,7 @@ class Crawler:
     def _run_slices(self):
         claimed = 0
         for queue, tenants in self.outbox.store.maintenance.due_queues(with_default=True).items():
-            for tenant in [ANY_TENANT] if is_parked(queue) else tenants:
+            for tenant in [ANY_TENANT] if StoredQueue.parse(queue).is_parked else tenants:
                 report = self.outbox.run_slice(tenant, queue=queue)
                 claimed += report.claimed if report else 0
         return claimed

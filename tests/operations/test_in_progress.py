@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core import Limit
 from outbox_core.engine.limits import quotas
-from outbox_core.engine.model.stored_queues import is_entry, is_parked
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import limit_fields
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations import demand
@@ -41,8 +41,8 @@ def fill(crawler, part, *others, **options):
         calls.append(crawler.fetch.apply_async(["a"], **options))
         crawler.after(timedelta(milliseconds=5))
     queues = [crawler.row(call)["queue"] for call in calls]
-    assert list(map(is_entry, queues)) == [False] * 2 + [True] * 3
-    assert is_parked(queues[2]) == bool(part)
+    assert [StoredQueue.parse(queue).is_entry for queue in queues] == [False] * 2 + [True] * 3
+    assert StoredQueue.parse(queues[2]).is_parked == bool(part)
     return calls[:2], calls[2:]
 
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import Batch
-from outbox_core.engine.model.stored_queues import limited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.operations.doctor import Doctor
 from tests.harness.lifecycle import register, tell_many
 from tests.harness.workers import report
@@ -79,7 +79,7 @@ def test_a_backlog_behind_a_limit_is_only_mentioned(app, overdue):
     job = app.task(name="job", rate_limit="1/h")(lambda: None)
     job.delay()
     job.delay()
-    assert app.outbox.run_slice("default", queue=limited_queue("celery", "job")).claimed == 1
+    assert app.outbox.run_slice("default", queue=str(StoredQueue("celery", key="job"))).claimed == 1
     result = overdue()["calls"]
     assert (result.status, result.fix) == ("ok", "")
     assert result.text.endswith("as its limit requires")

@@ -7,7 +7,7 @@ import pytest
 from outbox_core import Limit
 from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.limits.limiters import Ticket
-from outbox_core.engine.model.stored_queues import unparked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import Unrunnable
 from outbox_core.operations.restore import declare_restore
 from outbox_core.operations.tasks.pausing import task_scope
@@ -134,7 +134,7 @@ def test_a_paused_task_leaves_its_keys_to_other_tasks_and_continues_when_resumed
 def test_a_worker_pauses_a_parked_backlog_in_bulk(mongo_crawler):
     mongo_crawler.define()
     parked = mongo_crawler.park(count=3)
-    queue = unparked_queue(mongo_crawler.row(parked[0])["queue"])
+    queue = str(StoredQueue.parse(mongo_crawler.row(parked[0])["queue"]).unparked)
     assert mongo_crawler.outbox.finder.set_aside(Unrunnable(queue, "job", task_scope("job", None, None)), 10) == 3
     rows = list(map(mongo_crawler.row, parked))
     assert {(row["state"], row["queue"], "line" in row) for row in rows} == {("paused", queue, False)}

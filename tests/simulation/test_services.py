@@ -5,6 +5,7 @@ from celery import Task, chain, chord
 
 from outbox_core import Batch
 from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.ending import ending_canvas, storing_revoked
 from outbox_core.engine.workflows.steps import plain_message
 from outbox_core.operations import handover
@@ -321,7 +322,7 @@ def test_a_chord_without_a_queues_name_is_ended_by_the_service_that_has_its_body
             ended.append(number)
 
     ended = []
-    monkeypatch.setattr(DurableBackend, "_queue", lambda _backend, _mark: "")  # As in release 0.5.0.
+    monkeypatch.setattr(DurableBackend, "_queue", lambda _backend, _mark: StoredQueue())  # As in release 0.5.0.
     site.start({"invoice": set()}, "billing", "billing")
     tasks = site.start({"send": set()}, "shop", "shop", prepare=define).release.app.tasks
     site.run_for(6)
@@ -375,13 +376,13 @@ def copy_result(site, tasks):
 
 
 def end_canvas(site, tasks):
-    calls = ending_canvas(site.simulation.entropy, "default", "", tasks["send"].delay(EVENT).id)
+    calls = ending_canvas(site.simulation.entropy, "default", StoredQueue(), tasks["send"].delay(EVENT).id)
     site.outbox.store.tenant("default").effects.enqueue(calls)
 
 
 def store_revoked(site, tasks):
     task_id = tasks["send"].delay(EVENT).id
-    call = storing_revoked(site.simulation.entropy, "default", "", [[task_id, "", ""]])
+    call = storing_revoked(site.simulation.entropy, "default", StoredQueue(), [[task_id, "", ""]])
     site.outbox.store.tenant("default").effects.enqueue([call])
 
 

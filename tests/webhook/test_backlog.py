@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.engine.model.stored_queues import limited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.events.endpoints import endpoint_key
 from outbox_core.events.launching import read_context
 from outbox_core.events.store import Backlog
@@ -20,7 +20,7 @@ from tests.webhook.servers import VARIABLES
 DELIVERIES = 300
 LEASE = timedelta(minutes=1)
 ENDPOINT = endpoint_key("https://shop.example")
-QUEUE = limited_queue("", ENDPOINT)
+QUEUE = str(StoredQueue("", key=ENDPOINT))
 
 
 @pytest.mark.alone

@@ -97,13 +97,14 @@ from outbox_core import bot
 from outbox_core.handlers import registry
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.worker.celery.receiving import EffectRequest, Receiver
+from outbox_core.engine.model.stored_queues import StoredQueue
 from tasks.app import installation
 @bot("slow", time_limit=timedelta(minutes=7))
 def slow(run): ...
 job, outbox = MagicMock(), MagicMock()
 outbox.runtime.bots, outbox.settings = registry, installation.settings
 outbox.runtime.limits = installation.settings.limits
-job.effect.call, job.effect.queue, job.effect.kind = None, "", "launch"
+job.effect.call, job.effect.queue, job.effect.kind = None, StoredQueue(), "launch"
 job.subscription = Subscription(tenant_id="acme", sub_id="s", bot_id="slow")
 job.context.subscriptions = {job.effect.sub_id: job.subscription}
 with patch.object(EffectRequest, "build"):

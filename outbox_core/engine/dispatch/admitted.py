@@ -11,7 +11,7 @@ from outbox_core.engine.dispatch.pacing import Rate
 from outbox_core.engine.limits.claiming.admission import WHOLE_QUEUE
 from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.model.effect import Claim, DueEffect
-from outbox_core.engine.model.stored_queues import broker_queue, is_parked, is_separate, unparked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run import timings
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class AdmittedClaims:
         tenants in which it is slowed are skipped. Under TENANT_SLOTS alone nothing is skipped, because unwritten
         outcomes keep their permits, which already bounds their number.
         """
-        left_out = {work.tenant_id for work in slowed} if is_separate(turn.queue) else set()
+        left_out = {work.tenant_id for work in slowed} if StoredQueue.parse(turn.queue).key else set()
         if admission.scope is ClaimScope.GIVEN_TENANTS:
             tenant_ids = [tenant_id for tenant_id in tenant_ids if tenant_id not in left_out]
         is_needless = turn.has_only_freed_permits and not admission.depends_on_ends
@@ -73,8 +73,8 @@ class AdmittedClaims:
         takes_only_announced = others > 0 and bool(turn.announced) and not turn.has_freed_permit
         if takes_only_announced:
             wanted = min(wanted, len(turn.announced))
-        known = self._limited_tenants[unparked_queue(turn.queue)]
-        if admission.scope is ClaimScope.ALL_TENANTS and not is_parked(turn.queue):
+        known = self._limited_tenants[str(StoredQueue.parse(turn.queue).unparked)]
+        if admission.scope is ClaimScope.ALL_TENANTS and not StoredQueue.parse(turn.queue).is_parked:
             known.update(tenant_ids)
         started_at = self._runtime.clock.monotonic()
         admitted = admission.claim(
@@ -84,7 +84,7 @@ class AdmittedClaims:
             paused=self._paused(admission, left_out),
             known=known,
         )
-        self._limited_tenants[unparked_queue(turn.queue)] = set(admitted.known or ())
+        self._limited_tenants[str(StoredQueue.parse(turn.queue).unparked)] = set(admitted.known or ())
         claimed = len(admitted.claim.effects) if admitted.claim else 0
         used_s = self._runtime.clock.monotonic() - started_at
         has_own_share = takes_only_announced and claimed >= len(turn.announced)
@@ -134,7 +134,7 @@ class AdmittedClaims:
         """
         if self._runtime.named_queue(turn.queue) == limit.queue:  # A worker of release 0.5.0 serves that form itself.
             return
-        if broker_queue(turn.queue) in self._pool.duties().queues:
+        if StoredQueue.parse(turn.queue).name in self._pool.duties().queues:
             wait_s = turn.wait_s
             if may_return and not wait_s:
                 wait_s = _RETURNING_GAP_S if self._returning.recent() >= _MAX_RETURNING else 0.0

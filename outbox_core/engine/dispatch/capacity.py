@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from outbox_core.engine.dispatch.claim_size import ClaimSize
 from outbox_core.engine.dispatch.pacing import Rate
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run import timings
 from outbox_core.engine.run.loop import POLL_S
 
@@ -107,7 +106,7 @@ class Capacity:
         if needed or self._pool.spare():
             return
         held = self._held
-        jobs = [job for job in held.waiting() if broker_queue(job.effect.queue) in free_queues]
+        jobs = [job for job in held.waiting() if job.effect.queue.name in free_queues]
         has_released = False
         for job in jobs:
             if held.give_up_if_waiting(job):

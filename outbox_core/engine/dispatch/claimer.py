@@ -24,7 +24,7 @@ from outbox_core.engine.dispatch.unrunnable import UnrunnableTasks
 from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.model.effect import Claim, DueEffect, Reservation
 from outbox_core.engine.model.flow import BACKFILL_RANK
-from outbox_core.engine.model.stored_queues import unparked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import Scope, holds_tenant
 from outbox_core.engine.run import timings
 from outbox_core.engine.run.jobs import accept_claim
@@ -205,7 +205,7 @@ class Claimer:
         active = [tenant_id for tenant_id in turn.tenant_ids if not holds_tenant(pauses.get(tenant_id, ()))]
         if not active:
             return
-        queue = unparked_queue(turn.queue)
+        queue = str(StoredQueue.parse(turn.queue).unparked)
         slowed = [work for work in self._held.slowdown().kinds if self._runtime.named_queue(work.queue) == queue]
         has_slowed = any(work.tenant_id in active for work in slowed)
         if admission is not None:

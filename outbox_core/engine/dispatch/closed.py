@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.dispatch.pacing import SearchGap
 from outbox_core.engine.limits.claiming.admission import WHOLE_QUEUE, is_closed
 from outbox_core.engine.limits.quotas import limit_of
-from outbox_core.engine.model.stored_queues import broker_queue, task_of
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run import timings
 from outbox_core.engine.store.polling import LimitReads
 
@@ -41,7 +41,7 @@ class ClosedQueues:
 
     def reads(self, consumed: Collection[str]) -> LimitReads:
         """Return what the next poll must read about limits, given the queues that the worker consumes."""
-        self.queues = {queue for queue in self.queues if broker_queue(queue) in consumed}
+        self.queues = {queue for queue in self.queues if StoredQueue.parse(queue).name in consumed}
         searched = []
         if not self._searches.wait_s():
             searched = [queue for queue in sorted(self.queues) if not is_closed(self._runtime, queue, WHOLE_QUEUE)]
@@ -79,7 +79,7 @@ class ClosedQueues:
     def due_lines(self, polled: Polled, consumed: Collection[str]) -> list[Waiting]:
         """Return a notice for each parked queue that has a line due soon, or whose limits may have changed."""
         is_outdated, self._outdated = self._outdated, False
-        lines = [one for one in polled.lines if broker_queue(one.queue) in consumed]
+        lines = [one for one in polled.lines if StoredQueue.parse(one.queue).name in consumed]
         if is_outdated:
             return [replace(one, delay_s=-math.inf) for one in lines]
         return [one for one in lines if one.delay_s <= timings.HORIZON_S]
@@ -90,7 +90,7 @@ class ClosedQueues:
             self.queues.add(queue)
 
     def _is_batched(self, queue: str) -> bool:
-        return self._runtime.flow(task_of(queue)).batch is not None
+        return self._runtime.flow(StoredQueue.parse(queue).task).batch is not None
 
     def note_waiting(self, waiting: Sequence[Waiting]) -> list[Waiting]:
         """Note the queues that are closed to any of these effects, and return the effects that may start soon."""

@@ -10,11 +10,11 @@ from __future__ import annotations
 import heapq
 import math
 from dataclasses import dataclass, field
-from itertools import chain, filterfalse, islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.limits import MAX_CLAIM_BATCH
-from outbox_core.engine.model.stored_queues import broker_queue, endpoint_of
+from outbox_core.engine.model.stored_queues import StoredQueue
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Sequence
@@ -132,11 +132,12 @@ class DueWork:
 
     def first_queue(self, duties: Duties) -> str | None:
         """Return the stored queue whose turn is next. Queues that are not consumed are forgotten."""
-        for queue in [queue for queue in self._queues if broker_queue(queue) not in duties.queues]:
+        for queue in [queue for queue in self._queues if StoredQueue.parse(queue).name not in duties.queues]:
             del self._queues[queue]
-        queues = chain(filterfalse(endpoint_of, self._queues) if self._served_endpoint else (), self._queues)
+        others = (one for one in self._queues if not StoredQueue.parse(one).endpoint)
+        queues = chain(others if self._served_endpoint else (), self._queues)
         if duties.in_order:
-            return min(queues, key=lambda one: duties.queues.index(broker_queue(one)), default=None)
+            return min(queues, key=lambda one: duties.queues.index(StoredQueue.parse(one).name), default=None)
         return next(queues, None)
 
     def has_tenant(self, queue: str, tenant_id: str) -> bool:
@@ -154,7 +155,7 @@ class DueWork:
     def take_tenants(self, queue: str, tenant_ids: list[str]) -> Turn:
         """Remove the given tenants, which must be waiting, and return them as a turn."""
         rounds = self._queues.pop(queue)
-        self._served_endpoint = bool(endpoint_of(queue))
+        self._served_endpoint = bool(StoredQueue.parse(queue).endpoint)
         has_backlog = False
         has_freed_permit = False
         announced: dict[str, DueEffect] = {}

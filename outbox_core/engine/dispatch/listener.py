@@ -16,7 +16,7 @@ from outbox_core.engine.dispatch.pacing import LeastGap
 from outbox_core.engine.dispatch.peers import EVENTS, isolated_topic
 from outbox_core.engine.dispatch.watcher import Watcher
 from outbox_core.engine.model.effect import DueEffect
-from outbox_core.engine.model.stored_queues import TICKS_SUFFIX, broker_queue, is_separate
+from outbox_core.engine.model.stored_queues import TICKS_SUFFIX, StoredQueue
 from outbox_core.engine.run import timings
 from outbox_core.engine.run.loop import POLL_S
 from outbox_core.engine.store.announcing import Watched
@@ -156,7 +156,7 @@ class QueueListener:
 
         The listeners of all applications hear of every effect without one. If the guess is wrong, a poll finds it.
         """
-        if broker_queue(inserted.queue) or self.distributor.is_known(inserted):
+        if StoredQueue.parse(inserted.queue).name or self.distributor.is_known(inserted):
             return False
         return len(self._peers.others(self._peers.queue_topic(""))) < len(self._peers.other_ids)
 
@@ -226,8 +226,8 @@ class QueueListener:
     def note_polled(self, polled: Polled) -> None:
         """Tell the claimer whether it can rely on other workers. It cannot if they are full or work is piling up."""
         free_queues = set(filter(self._has_free_worker, self._queues()))
-        overdue = any(_overdue_s(one) > POLL_S and not is_separate(one.queue) for one in polled.waiting)
-        unserved = any(broker_queue(one.queue) not in free_queues for one in polled.waiting)
+        overdue = any(_overdue_s(one) > POLL_S and not StoredQueue.parse(one.queue).key for one in polled.waiting)
+        unserved = any(StoredQueue.parse(one.queue).name not in free_queues for one in polled.waiting)
         backlog = polled.cut_at is not None and bool(polled.waiting)
         needed = overdue or unserved or backlog or not free_queues
         self._claimer.post(OthersPolled(free_queues, needed))

@@ -13,7 +13,7 @@ import threading
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import Peer
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Peers:
 
     def queue_topic(self, queue: str) -> str:
         """Return the topic of a stored queue. Effects without a queue's name belong to this worker's default queue."""
-        return f"effects:{broker_queue(queue) or self._default_queue}"
+        return f"effects:{StoredQueue.parse(queue).name or self._default_queue}"
 
     def offer(self, topics: Callable[[], Iterable[str]]) -> None:
         """Add a function that returns topics for which this worker can listen at the moment."""

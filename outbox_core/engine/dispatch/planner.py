@@ -25,7 +25,7 @@ from outbox_core.engine.limits.claiming.admission import Admission, is_closed
 from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.flow import BACKFILL_RANK
-from outbox_core.engine.model.stored_queues import broker_queue, stored_forms, task_of
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run import timings
 from outbox_core.engine.run.loop import POLL_S, REST_S
 
@@ -137,7 +137,7 @@ class Planner:
         queue = effect.queue
         if effect.delay_s > 0:
             self.receive(Expected(effect))
-        elif effect.effect_id and self._runtime.flow(task_of(queue)).batch:
+        elif effect.effect_id and self._runtime.flow(StoredQueue.parse(queue).task).batch:
             self.receive(Expected(effect._replace(delay_s=timings.NEW_CALLS_GAP_S), cause="new calls"))
         elif effect.effect_id not in self._claimed and not is_closed(self._runtime, queue, effect.tenant_id):
             self._note_newcomers(queue, [effect.tenant_id])
@@ -206,8 +206,8 @@ class Planner:
             queue, tenant_ids = self._newcomers.popitem()
             if not 0 < len(tenant_ids) <= _FIRST_PER_CLAIM or not self._may_start_first(queue):
                 continue
-            forms = stored_forms(queue, self._runtime.default_queue)
-            tenant_ids -= {job.effect.tenant_id for job in self._held.waiting() if job.effect.queue in forms}
+            forms = StoredQueue.parse(queue).forms(self._runtime.default_queue)
+            tenant_ids -= {job.effect.tenant_id for job in self._held.waiting() if str(job.effect.queue) in forms}
             if tenant_ids:
                 return self._due.take_tenants(queue, sorted(tenant_ids))
         return None
@@ -218,7 +218,7 @@ class Planner:
         if self._started_first.recent() >= _FIRST_PER_POLL or not self._capacity.has_quick_backlog():
             return False
         duties = self._pool.duties()
-        is_served = broker_queue(queue) in duties.queues and not duties.in_order
+        is_served = StoredQueue.parse(queue).name in duties.queues and not duties.in_order
         return is_served and Admission.of(self._store, self._runtime, queue) is None
 
     # Turns

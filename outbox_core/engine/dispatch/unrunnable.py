@@ -11,21 +11,11 @@ the task, B moves the remaining calls back, because priorities apply only within
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.stored_queues import (
-    broker_queue,
-    endpoint_of,
-    is_left_queue,
-    is_separate,
-    left_queue,
-    limited_queue,
-    needed_code,
-    parked_queue,
-    task_of,
-    unlimited_queue,
-)
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import Scope, Unrunnable
 from outbox_core.engine.run import timings
 from outbox_core.engine.run.loop import POLL_S
@@ -73,41 +63,41 @@ class UnrunnableTasks:
             scopes = pauses.get(effect.tenant_id, ())
             pause = next((one for one in scopes if is_paused(effect, handler, frozenset([one]))), None)
             if pause is not None:
-                needs_permit = is_separate(effect.queue) or self._runtime.limits.tenant_slots
+                needs_permit = bool(effect.queue.key) or self._runtime.limits.tenant_slots
                 if claim.more or needs_permit:
                     self._skip(effect, pause)
             elif not handler and not drop_reason(effect, claim.claimed_at):
                 self._note_unknown(effect, claim.claimed_at)
 
     def _note_unknown(self, effect: Effect, now: datetime) -> None:
-        own_queue = limited_queue(unlimited_queue(effect.queue), effect.name)
-        self._close(self._runtime.named_queue(own_queue), now)
-        if task_of(effect.queue):
-            self._close(self._runtime.named_queue(effect.queue), now)
-            self._close(parked_queue(self._runtime.named_queue(effect.queue)), now)
-        self._unknown_queues.add(self._runtime.named_queue(left_queue(effect.queue, effect.name)))
-        if not is_separate(effect.queue):
+        queue = effect.queue.named(self._runtime.default_queue)
+        self._close(str(replace(queue.shared, key=effect.name)), now)
+        if effect.queue.task:
+            self._close(str(queue), now)
+            self._close(str(queue.parked), now)
+        self._unknown_queues.add(str(queue.left_for(effect.name)))
+        if not effect.queue.key:
             self._skip(effect, pause=None)
 
     def _skip(self, effect: Effect, pause: Scope | None) -> None:
         if not self.skipped:  # The claimed calls are then pending again, and are set aside with the others.
             self._write_at = self._runtime.clock.monotonic() + timings.SET_ASIDE_DELAY_S
         self._tenants.add(effect.tenant_id)
-        self.skipped[Unrunnable(effect.queue, effect.name, pause)] = None
+        self.skipped[Unrunnable(str(effect.queue), effect.name, pause)] = None
 
     def _close(self, queue: str, now: datetime) -> None:
         """Stop claiming from a stored queue for a while, because this worker lacks its task."""
         self._runtime.controls.note_unknown(queue, now)
         self._unknown_queues.add(queue)
 
-    def _workers_with_task(self, queue: str) -> _WorkersWithTask:
+    def _workers_with_task(self, queue: StoredQueue) -> _WorkersWithTask:
         """Read whether the live workers of a task's stored queue have it. Without access, none is assumed to."""
         try:
             workers = self._store.workers.all()
         except AccessDeniedError:
             return _WorkersWithTask(some_have_it=False, all_have_it=False)
-        consumers = [one for one in workers if one.alive and one.consumes(broker_queue(queue))]
-        has_task = [needed_code(queue) in (*one.tasks, *one.bots) for one in consumers]
+        consumers = [one for one in workers if one.alive and one.consumes(queue.name)]
+        has_task = [queue.needed_code in (*one.tasks, *one.bots) for one in consumers]
         return _WorkersWithTask(some_have_it=any(has_task), all_have_it=all(has_task))
 
     def split(self, tenant_ids: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
@@ -125,7 +115,7 @@ class UnrunnableTasks:
         """Move some calls back after a claim from a task's separate queue, if every worker now has the task."""
         runtime = self._runtime
         queue = claim.effects[0].queue
-        name = task_of(queue)
+        name = queue.task
         if not (name and claim.more) or runtime.clock.monotonic() < self._return_at:
             return
         if runtime.quotas(name) or runtime.tasks.get(name) is None:
@@ -133,9 +123,9 @@ class UnrunnableTasks:
         self._return_at = runtime.clock.monotonic() + POLL_S
         if not self._workers_with_task(queue).all_have_it:
             return
-        if self._finder.return_known(queue, _CALLS_PER_WRITE):
+        if self._finder.return_known(str(queue), _CALLS_PER_WRITE):
             self._return_at = 0.0
-            hint_queue(runtime.hints, claim.effects[0].tenant_id, unlimited_queue(queue))
+            hint_queue(runtime.hints, claim.effects[0].tenant_id, str(queue.shared))
 
     def claim_size(self, queue: str, wanted: int) -> int:
         """Return how many effects to claim from a stored queue, whose task this worker may lack.
@@ -143,13 +133,13 @@ class UnrunnableTasks:
         Without the task, it claims none if another worker has it. Otherwise it occasionally claims a sample, which can
         exceed `wanted` because the calls need no process.
         """
-        if is_left_queue(queue) and self._runtime.controls.is_unknown(queue):
+        if StoredQueue.parse(queue).is_left and self._runtime.controls.is_unknown(queue):
             return 0
         if not self._lacks_code(queue):
             return wanted
         if self._runtime.controls.is_unknown(queue):
             return 0
-        if self._workers_with_task(queue).some_have_it:
+        if self._workers_with_task(StoredQueue.parse(queue)).some_have_it:
             self._close(queue, self._finder.now())
             return 0
         return max(wanted, _SAMPLE)
@@ -159,10 +149,10 @@ class UnrunnableTasks:
 
         A claim from it has no permit, so it could get an effect for which another worker has just been granted one.
         """
-        name = needed_code(queue)
-        if not name or self._runtime.handler(name):
+        parsed = StoredQueue.parse(queue)
+        if not parsed.needed_code or self._runtime.handler(parsed.needed_code):
             return False
-        return queue in self._unknown_queues or not (is_left_queue(queue) or endpoint_of(queue))
+        return queue in self._unknown_queues or not (parsed.is_left or parsed.endpoint)
 
     def set_some_aside(self) -> None:
         """Set some calls of one skipped task aside, if it is time for the next write.

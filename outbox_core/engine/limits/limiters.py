@@ -28,7 +28,7 @@ from outbox_core.engine.limits.lasting import LASTING_PERMIT, read_lasting_permi
 from outbox_core.engine.limits.quotas import capacity_of
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import UNFINISHED, State
-from outbox_core.engine.model.stored_queues import is_entry
+from outbox_core.engine.model.stored_queues import StoredQueue
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -105,7 +105,8 @@ class Permit(NamedTuple):
         if not self.is_claimed(row):
             was_restarted = row.get(LASTING_PERMIT) == self.claim_id.removeprefix(_LASTING)
             return was_restarted or now + _LASTING_FOR > self.until
-        return is_entry(str(row.get("queue")))  # It has got another key, so it waits for another permit.
+        # It has got another key, so it waits for another permit.
+        return StoredQueue.parse(str(row.get("queue"))).is_entry
 
 
 class Offer(NamedTuple):

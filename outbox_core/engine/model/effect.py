@@ -23,7 +23,7 @@ from outbox_core.common.tags import only_tags
 from outbox_core.engine.model import states
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.repeats import LaunchName
-from outbox_core.engine.model.stored_queues import broker_queue, large_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import InvariantError
 
 if TYPE_CHECKING:
@@ -311,8 +311,8 @@ class Effect:
     """Its priority within the tenant and queue. The lowest runs first."""
     call: StoredCall | None = None
     """The call of a task. Other kinds have none."""
-    queue: str = ""
-    """Its stored queue, which is "" for the default queue of any service."""
+    queue: StoredQueue = field(default_factory=StoredQueue)
+    """Its stored queue, whose name is "" for the default queue of any service."""
     default_queue: str = ""
     """The default queue of its sender, if that is known."""
     ordering_key: str = ""
@@ -557,7 +557,7 @@ class NewTask:
 
     def __post_init__(self) -> None:
         if is_large(self.message):
-            object.__setattr__(self, "queue", large_queue(self.queue))
+            object.__setattr__(self, "queue", str(StoredQueue.parse(self.queue).large))
 
     def delay(self, now: datetime) -> timedelta:
         """Return how long after `now` the task is due."""
@@ -581,7 +581,7 @@ class NewTask:
     def failing_canvas(self, task_id: str, error: str) -> NewTask:
         """Return the call of `FAIL_CANVAS` that is stored instead of this call, under the new id `task_id`."""
         message = json.dumps({**json.loads(self.message), DISCARDED_CALL: [self.task_id, self.bot_id, error]})
-        queue = broker_queue(self.queue)
+        queue = StoredQueue.parse(self.queue).name
         trace = only_tags(self.trace)  # For its error links.
         return NewTask(
             tenant_id=self.tenant_id, task_id=task_id, bot_id=FAIL_CANVAS, message=message, queue=queue, trace=trace

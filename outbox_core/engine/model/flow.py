@@ -5,7 +5,7 @@ These options decide where and when work runs: its queue, priority, limit, batch
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
@@ -16,7 +16,7 @@ from outbox_core.common.user_code import require_synchronous
 from outbox_core.engine.limits.charges import charge_fields
 from outbox_core.engine.limits.quotas import MAX_LIMITS, Limit, LimitUse, Quota, require_between
 from outbox_core.engine.model.batches import Batch
-from outbox_core.engine.model.stored_queues import entry_queue, is_queue_name, limited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue, is_queue_name
 from outbox_core.errors import ConfigurationError, InvalidInputError
 
 if TYPE_CHECKING:
@@ -228,8 +228,8 @@ class Flow:
 
     def separate_queue(self, queue: str, bot_id: str) -> str:
         """Return the stored queue in which new calls wait for permits."""
-        separate = limited_queue(queue, bot_id, is_keyed=self.has_charges or len(self.quotas(bot_id)) > 1)
-        return entry_queue(separate) if self.lasting else separate
+        is_keyed = self.has_charges or len(self.quotas(bot_id)) > 1
+        return str(replace(StoredQueue.parse(queue), is_entry=bool(self.lasting), is_keyed=is_keyed, key=bot_id))
 
     def key(self, scope: str, value: object) -> OrderingKey | None:
         """Return the ordering key for an application's value, or None if that is None or "".

@@ -124,7 +124,7 @@ class Job:
     @property
     def work(self) -> WorkKind:
         """Its tenant, stored queue and task or bot."""
-        return WorkKind(self.effect.tenant_id, self.effect.queue, self.effect.bot_id)
+        return WorkKind(self.effect.tenant_id, str(self.effect.queue), self.effect.bot_id)
 
     def now(self) -> datetime:
         """Estimate the server time from the claim's timestamp and the local time elapsed since."""

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from outbox_core.engine.model.stored_queues import task_of
-
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime, timedelta
+
+    from outbox_core.engine.model.stored_queues import StoredQueue
 
 MAX_OVERDUE = 5_000
 
@@ -62,9 +62,9 @@ class Ends(StrEnum):
     ALL = "all"
     """Every run. Under TENANT_SLOTS, every run counts as limited."""
 
-    def covers(self, queue: str, ordering_key: str) -> bool:
+    def covers(self, queue: StoredQueue, ordering_key: str) -> bool:
         """Return whether the run of an effect with this stored queue and ordering key is ended."""
-        return self is Ends.ALL or bool(ordering_key or (self is Ends.LIMITED and task_of(queue)))
+        return self is Ends.ALL or bool(ordering_key or (self is Ends.LIMITED and queue.task))
 
 
 class LeaseStore(Protocol):

@@ -44,6 +44,7 @@ from outbox_core.engine.model.stored_entries import (
     UndoEntry,
     read_run_times,
 )
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.chord_writes import Part
 from outbox_core.engine.workflows.chords import stored_members
 from outbox_core.engine.workflows.paths import OpenWait, read_open_wait
@@ -333,9 +334,9 @@ class StoredEffect:
     # Where and until when it waits
 
     @property
-    def queue(self) -> str:
-        """Its stored queue, which is "" for the default queue and can have a suffix, such as that of a limit."""
-        return stored_text(self.document, "queue")
+    def queue(self) -> StoredQueue:
+        """Its stored queue, whose name is "" for the default queue."""
+        return StoredQueue.parse(stored_text(self.document, "queue"))
 
     @property
     def default_queue(self) -> str:

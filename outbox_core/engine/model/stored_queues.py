@@ -1,4 +1,4 @@
-"""Build and parse the names of stored queues.
+"""The stored queue as a value, and its text in a document.
 
 A stored queue is the queue in an effect's document. An application's queue is divided into several, so that a claim
 does not read a backlog that cannot start.
@@ -23,9 +23,19 @@ The separate queue of a task can have three more marks, directly after `QUEUE`:
 - `#entry:`, before that, has the calls that wait for a permit of a limit with `until="finished"`; see
   `engine/limits/lasting.py`.
 - `#parked:`, which comes first, has the calls that wait in the line of a full key; see `engine/limits/lines.py`.
+
+The whole grammar is `QUEUE[#parked:][#has-pages:][#entry:][#keyed:][#large:][#limit:KEY]`.
 """
 
 from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import TYPE_CHECKING, cast
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 MAX_QUEUE_CHARS = 200
 _LEFT = "#left:"
@@ -37,155 +47,102 @@ ENTRY = "#entry:"
 PARKED = "#parked:"
 ENDPOINT = "#endpoint:"
 """The prefix of the key of an endpoint's hold. The same key ends the name of the endpoint's stored queue."""
+_GRAMMAR = re.compile(f"(.*?)({PARKED})?({_PAGED})?({ENTRY})?({_KEYED})?({_LARGE})?(?:{_LIMIT}(.+))?", re.DOTALL)
+# Without this annotation, mypy would let `parse` take any hashable argument.
+_cached: Callable[[Callable[[str], StoredQueue]], Callable[[str], StoredQueue]] = lru_cache(maxsize=4096)
+
+
+@dataclass(frozen=True)
+class StoredQueue:
+    """A parsed stored queue. `str()` returns its text, to which it is never equal."""
+
+    name: str = ""
+    """The application's name for the queue, or "" for the default queue."""
+    is_parked: bool = False
+    is_paged: bool = False
+    is_entry: bool = False
+    is_keyed: bool = False
+    is_large: bool = False
+    key: str = ""
+    """The key under which a separate queue's limit or hold is found, or "" for a shared queue."""
+
+    @staticmethod
+    @_cached
+    def parse(text: str) -> StoredQueue:
+        """Return the stored queue with this text. What does not fit the grammar stays in the name, so none is lost."""
+        name, *marks, key = cast("re.Match[str]", _GRAMMAR.fullmatch(text)).groups("")  # Any text matches.
+        parked, paged, entry, keyed, large = map(bool, marks)
+        return StoredQueue(name, parked, paged, entry, keyed, large, key)
+
+    def __str__(self) -> str:
+        marks = PARKED * self.is_parked + _PAGED * self.is_paged + ENTRY * self.is_entry + _KEYED * self.is_keyed
+        return self.name + marks + _LARGE * self.is_large + (self.key and _LIMIT + self.key)
+
+    @property
+    def task(self) -> str:
+        """The task or bot that owns the queue. It is "" for a shared, a left or an endpoint's queue."""
+        return "" if self.key.startswith((_LEFT, ENDPOINT)) else self.key
+
+    @property
+    def endpoint(self) -> str:
+        """The digest of the URL whose deliveries wait in the queue, or ""."""
+        return self.key.partition(ENDPOINT)[2]
+
+    @property
+    def is_left(self) -> bool:
+        """Whether only the workers with `needed_code` claim from the queue."""
+        return self.key.startswith(_LEFT)
+
+    @property
+    def needed_code(self) -> str:
+        """The task, bot or version of `on` that the queue is for, or ""."""
+        return self.key.removeprefix(_LEFT)
+
+    @property
+    def parked(self) -> StoredQueue:
+        """The queue in which the calls of this separate queue are parked."""
+        return replace(self, is_parked=True)
+
+    @property
+    def unparked(self) -> StoredQueue:
+        """The queue from which a parked queue's calls have come. Any other queue is unchanged."""
+        return replace(self, is_parked=False)
+
+    @property
+    def shared(self) -> StoredQueue:
+        """The queue without its key, and without the marks that belong to a key."""
+        return StoredQueue(self.name, is_paged=self.is_paged, is_large=self.is_large)
+
+    @property
+    def large(self) -> StoredQueue:
+        """The queue of the large calls that belong to this one."""
+        return replace(self, is_parked=False, is_keyed=self.is_keyed and bool(self.key), is_large=True)
+
+    def left_for(self, code: str) -> StoredQueue:
+        """Return the queue that only the workers with `code` claim. `code` is a task or a version of its `on`."""
+        return replace(self.shared, key=_LEFT + code)
+
+    def named(self, default_queue: str) -> StoredQueue:
+        """Return the queue with the default queue's name filled in, if its name is empty."""
+        return self if self.name else StoredQueue.parse(f"{default_queue}{self}")
+
+    def label(self, default_queue: str) -> str:
+        """Return the application's name for the queue, or "" if that is `default_queue`."""
+        return "" if self.name == default_queue else self.name
+
+    def forms(self, default_queue: str) -> tuple[str, ...]:
+        """Return the texts that a worker claims as one queue. Its default queue is stored with and without a name."""
+        if not default_queue or self.name not in {"", default_queue}:
+            return (str(self),)
+        suffixes = str(self).removeprefix(self.name)
+        return suffixes, default_queue + suffixes
 
 
 def is_queue_name(name: object) -> bool:
     """Return whether an application may give a queue this name."""
-    valid = isinstance(name, str) and len(name) <= MAX_QUEUE_CHARS and name.isprintable()
-    return valid and name == broker_queue(str(name))
-
-
-def limited_queue(queue: str, key: str, *, is_keyed: bool = False) -> str:
-    """Return the separate queue for `key`, which is the id of a task or bot, or another `limiter_key`."""
-    marked = _marked(queue, _KEYED, after=_with_pages_mark(queue)) if is_keyed else queue
-    return f"{marked}{_LIMIT}{key}"
-
-
-def _marked(queue: str, mark: str, after: str | None = None) -> str:
-    name = broker_queue(queue) if after is None else after
-    return name + mark + queue.removeprefix(name)
-
-
-def _with_pages_mark(queue: str) -> str:
-    """Return the application's name for a stored queue, followed by the mark for pages if that has it."""
-    return broker_queue(queue) + (_PAGED if is_paged(queue) else "")
-
-
-def is_paged(queue: str) -> bool:
-    """Return whether a stored queue has the calls with pages."""
-    return _PAGED in queue
-
-
-def paged_queue(queue: str) -> str:
-    """Return the stored queue for those calls of a stored queue that have pages. It must not be a parked one."""
-    return queue if is_paged(queue) else _marked(queue, _PAGED)
-
-
-def parked_queue(queue: str) -> str:
-    """Return the stored queue in which the calls of a separate queue are parked."""
-    return _marked(unparked_queue(queue), PARKED)
-
-
-def unparked_queue(queue: str) -> str:
-    """Return the stored queue from which a parked queue's calls have come, or any other unchanged."""
-    return queue.replace(PARKED, "", 1)
-
-
-def is_parked(queue: str) -> bool:
-    """Return whether a stored queue is a `parked_queue`."""
-    return PARKED in queue
-
-
-def entry_queue(queue: str) -> str:
-    """Return the stored queue in which the calls of a separate queue wait for their lasting permits."""
-    return _marked(queue, ENTRY, after=_with_pages_mark(queue))
-
-
-def entered_queue(queue: str) -> str:
-    """Return the stored queue for the calls of an `entry_queue` that have those permits, or any other unchanged."""
-    return queue.replace(ENTRY, "", 1)
-
-
-def is_entry(queue: str) -> bool:
-    """Return whether a stored queue is an `entry_queue`, parked or not."""
-    return ENTRY in queue
-
-
-def is_keyed(queue: str) -> bool:
-    """Return whether a stored queue has the calls with several limits, a key or a cost."""
-    return _KEYED in queue
-
-
-def unkeyed_queue(queue: str) -> str:
-    """Return a stored queue without the marks `#parked:`, `#entry:` and `#keyed:`."""
-    return unparked_queue(queue).replace(ENTRY, "", 1).replace(_KEYED, "", 1)
-
-
-def is_separate(queue: str) -> bool:
-    """Return whether a stored queue belongs to one task, bot, endpoint or version of `on`."""
-    return bool(limiter_key(queue))
-
-
-def limiter_key(queue: str) -> str:
-    """Return the key under which a separate queue's limit or hold is found, or "" for any other stored queue."""
-    return queue.partition(_LIMIT)[2]
-
-
-def task_of(queue: str) -> str:
-    """Return the task or bot that owns a stored queue. It is "" for a shared, a left or an endpoint's queue."""
-    key = limiter_key(queue)
-    return "" if key.startswith((_LEFT, ENDPOINT)) else key
-
-
-def endpoint_of(queue: str) -> str:
-    """Return the digest of the URL whose deliveries wait in a stored queue, or ""."""
-    return limiter_key(queue).partition(ENDPOINT)[2]
-
-
-def left_queue(queue: str, code: str) -> str:
-    """Return the stored queue that only the workers with `code` claim. `code` is a task or a version of its `on`."""
-    return limited_queue(unlimited_queue(queue), _LEFT + code)
-
-
-def needed_code(queue: str) -> str:
-    """Return the task, bot or version of `on` that a stored queue is for, or ""."""
-    return limiter_key(queue).removeprefix(_LEFT)
-
-
-def is_left_queue(queue: str) -> bool:
-    """Return whether a stored queue is a `left_queue`."""
-    return limiter_key(queue).startswith(_LEFT)
-
-
-def broker_queue(queue: str) -> str:
-    """Return the application's name for a stored queue."""
-    return unlimited_queue(queue).removesuffix(_LARGE).removesuffix(_PAGED)
-
-
-def unlimited_queue(queue: str) -> str:
-    """Return a stored queue without its `#limit:` suffix, and the marks that belong to it."""
-    return unkeyed_queue(queue.partition(_LIMIT)[0])
-
-
-def large_queue(queue: str) -> str:
-    """Return the stored queue of the large calls that belong to a stored queue."""
-    large = _with_pages_mark(queue) + _LARGE
-    if key := limiter_key(queue):
-        large = limited_queue(large, key, is_keyed=_KEYED in queue)
-    return entry_queue(large) if is_entry(queue) else large
-
-
-def moved_queue(queue: str, to: str) -> str:
-    """Return the stored queue with the same suffixes as `queue` within the application's queue `to`."""
-    return to + queue.removeprefix(broker_queue(queue))
-
-
-def named_queue(queue: str, default_queue: str) -> str:
-    """Return a stored queue with the default queue's name filled in, if the application's name in it is empty."""
-    return queue if broker_queue(queue) else default_queue + queue
-
-
-def queue_label(queue: str, default_queue: str) -> str:
-    """Return the application's name for a stored queue, or "" if that is `default_queue`."""
-    name = broker_queue(queue)
-    return "" if name == default_queue else name
-
-
-def stored_forms(queue: str, default_queue: str) -> tuple[str, ...]:
-    """Return the stored queues that a worker claims as one. Its default queue is stored with and without a name."""
-    if not default_queue or broker_queue(queue) not in {"", default_queue}:
-        return (queue,)
-    return moved_queue(queue, ""), moved_queue(queue, default_queue)
+    if not isinstance(name, str) or len(name) > MAX_QUEUE_CHARS or not name.isprintable():
+        return False
+    return not name.endswith((_LARGE, _PAGED)) and not any(mark in name for mark in (PARKED, ENTRY, _KEYED, _LIMIT))
 
 
 def queue_prefixes(queue: str) -> tuple[str, ...]:

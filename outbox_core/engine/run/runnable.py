@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, cast
 from outbox_core.engine.keys.unique import expiry
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.outcomes import DropReason
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.pauses.scopes import PauseKind, holds
 
 if TYPE_CHECKING:
@@ -24,7 +23,7 @@ def is_paused(effect: Effect, handler: EngineTask | None, pauses: frozenset[Scop
     """Return whether a pause applies to a call. The handler supplies the full names of its task and its queue."""
     selecting = [scope for scope in pauses if scope.kind in {PauseKind.PATTERN, PauseKind.QUEUE}]
     if selecting:
-        name, queue = handler.name_and_queue(effect.queue) if handler else (effect.name, broker_queue(effect.queue))
+        name, queue = handler.name_and_queue(effect.queue) if handler else (effect.name, effect.queue.name)
         if any(scope.holds_task(name, queue) for scope in selecting):
             return True
     origin = effect.call and effect.call.origin

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.system import MAX_WAIT_S, Heartbeat, retry_transient
 from outbox_core.engine.limits.claiming.refunds import refund
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.stored_queues import is_parked, stored_forms
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import holds_tenant
 from outbox_core.engine.run.jobs import accept_claim, run_effect
 from outbox_core.engine.settle.held import HeldJobs
@@ -64,6 +64,7 @@ def run_slice(
     report = SliceReport(more=True)
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     crowded = False
+    forms = StoredQueue.parse(queue).forms(runtime.default_queue)
     with bound(tenant=store.tenant_id):
         store.effects.reclaim()
         while report.more and not runtime.stopping():
@@ -78,7 +79,7 @@ def run_slice(
             _run_claim(stores, runtime, held, claim, {store.tenant_id: pauses})
             report.more = claim.more or claim.dead_lettered > 0 or held.released > released
             report.more |= admission is not None and admission.may_succeed()
-            report.more |= not held.writer.unblocked_queues.isdisjoint(stored_forms(queue, runtime.default_queue))
+            report.more |= not held.writer.unblocked_queues.isdisjoint(forms)
             if runtime.clock.monotonic() >= deadline:
                 break
             if report.more:
@@ -111,7 +112,8 @@ def _claim(
         admitted = admission.claim([store.tenant_id], 1)
     if admitted.claim is None:
         for wait in admitted.waits:
-            hint_queue(runtime.hints, store.tenant_id, wait.queue if is_parked(wait.queue) else queue, wait.seconds)
+            hinted = wait.queue if StoredQueue.parse(wait.queue).is_parked else queue
+            hint_queue(runtime.hints, store.tenant_id, hinted, wait.seconds)
     return admitted.claim
 
 

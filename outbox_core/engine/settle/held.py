@@ -23,7 +23,6 @@ from outbox_core.engine.model.job import Finished, Result
 from outbox_core.engine.model.leases import Held
 from outbox_core.engine.model.outcomes import Dropped, DropReason, PassedOver, settlement
 from outbox_core.engine.model.states import KILLED
-from outbox_core.engine.model.stored_queues import is_separate
 from outbox_core.engine.run.running import report_unknown
 from outbox_core.engine.settle.unwritten import Slowdown, outcome_write, slowdown
 from outbox_core.engine.settle.write_queue import Write, WriteQueue
@@ -250,7 +249,7 @@ class HeldJobs:
 
     def note_unused(self, job: Job) -> None:
         """Note that a job's task or bot was not called, and will not be under this claim."""
-        if is_separate(job.effect.queue) and job.effect.batch_size <= 1:  # A batch has one permit for all its calls.
+        if job.effect.queue.key and job.effect.batch_size <= 1:  # A batch has one permit for all its calls.
             with self._lock:
                 self._unused[job] = None
 
@@ -267,7 +266,7 @@ class HeldJobs:
             if not self._forget(job):
                 return []
             self._ended |= dict.fromkeys(job.members)
-            if is_separate(job.effect.queue) and _never_began(job, result, runtime.limits):
+            if job.effect.queue.key and _never_began(job, result, runtime.limits):
                 self.note_unused(job)
         if result.ran is not None:
             name, seconds = result.ran
@@ -361,7 +360,7 @@ class HeldJobs:
         effects.release(jobs[0].claim, effect_ids, had_conflict=had_conflict, interrupted=jobs[0].result.interrupted)
         with self._lock:
             self.released += len(jobs)
-        for tenant_id, queue in dict.fromkeys((job.effect.tenant_id, job.effect.queue) for job in jobs):
+        for tenant_id, queue in dict.fromkeys((job.effect.tenant_id, str(job.effect.queue)) for job in jobs):
             hint_queue(self._runtime.hints, tenant_id, queue)
 
     def renew(self) -> list[Job]:

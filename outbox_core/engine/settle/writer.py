@@ -21,7 +21,7 @@ from outbox_core.engine.model.hints import hint_due, hint_queue, hint_tasks, hin
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.model.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, UNFINISHED, State
-from outbox_core.engine.model.stored_queues import is_entry, is_separate
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.settle.combined import CombinedCommit, Committed, StartReading
 from outbox_core.engine.settle.refusals import REFUSALS, cause_of, fail_refused
 from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
@@ -191,7 +191,8 @@ class OutcomeWriter:
         started = {effect.task_id for effect in stored.claimed}
         hint_tasks(self._runtime.hints, [call for call in calls if call.task_id not in started], stored.at)
         callers = [one.caller.effect for one in resumptions if one.caller.effect.task_id not in started]
-        hint_due(self._runtime.hints, [DueEffect(one.tenant_id, one.queue, effect_id=one.effect_id) for one in callers])
+        due = [DueEffect(one.tenant_id, str(one.queue), effect_id=one.effect_id) for one in callers]
+        hint_due(self._runtime.hints, due)
 
     def _check_chords(self, effects: EffectWriter, checks: Mapping[tuple[str, str], NewTask]) -> None:
         """Check at once whether these chords are complete, so that their stored checks need not run as tasks.
@@ -244,12 +245,12 @@ class OutcomeWriter:
             if settled.placement and not settled.placement.key:
                 hint_queue(runtime.hints, effect.tenant_id, settled.placement.queue)
             elif settled.edge in (RETRY, RETRY_LATER, RETRY_TASK, SUSPEND):
-                queue = settled.retry.queue if settled.retry else effect.queue
+                queue = settled.retry.queue if settled.retry else str(effect.queue)
                 hint_queue(runtime.hints, effect.tenant_id, queue, max(0.0, settled.delay.total_seconds()))
             if settled.placement and one.committed:  # A backfill's launch has passed its former key to the next one.
                 hint_queue(runtime.hints, effect.tenant_id)
             if settled.wait and not settled.wait.new_step:  # What it waits for may have arrived during the run.
-                hint_queue(runtime.hints, effect.tenant_id, effect.queue)
+                hint_queue(runtime.hints, effect.tenant_id, str(effect.queue))
             if one.follow_ons:
                 hint_tasks(runtime.hints, one.follow_ons, one.job.now())
             if effect.call and effect.call.lasting_permit and _ends_lasting_permit(settled):
@@ -273,7 +274,7 @@ class OutcomeWriter:
 def _ends_lasting_permit(settled: Settlement) -> bool:
     """Return whether the call has finished, or waits for the permit of another key or limit."""
     moved = settled.retry or settled.placement
-    return settled.edge.target not in UNFINISHED or (moved is not None and is_entry(moved.queue))
+    return settled.edge.target not in UNFINISHED or (moved is not None and StoredQueue.parse(moved.queue).is_entry)
 
 
 def _may_leave_signals(finished: Finished) -> bool:
@@ -340,7 +341,7 @@ def _depends_on_document(finished: Finished, marked: Marked) -> bool:
 
 def frees_permit(runtime: EngineRuntime, job: Job) -> bool:
     """Return whether other effects may be waiting for the job's permit, which is free once its outcome is stored."""
-    return is_separate(job.effect.queue) or bool(runtime.limits.tenant_slots)
+    return bool(job.effect.queue.key) or bool(runtime.limits.tenant_slots)
 
 
 def by_claim(jobs: Iterable[Job]) -> list[tuple[Claim, list[Job]]]:

@@ -95,7 +95,9 @@ class CombinedWrites(OutcomeWrites):
         }
         query = {"_id": effect.effect_id, "tenant_id": effect.tenant_id, "$expr": is_unchanged}
         received = caller.workflow.received
-        update = delivery_update(effect.queue, received, resumption.position, resumption.step, announces=holder is None)
+        update = delivery_update(
+            str(effect.queue), received, resumption.position, resumption.step, announces=holder is None
+        )
         if holder is not None:
             lease = self._limits.effect_lease
             update += edge_update(

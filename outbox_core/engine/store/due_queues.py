@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id
-from outbox_core.engine.model.stored_queues import is_parked
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import LIVE_STATES
@@ -63,7 +63,8 @@ class DueQueues:
     def named(self) -> dict[str, list[str]]:
         """Return the tenants of each named queue that has a due effect. For a parked queue, return only some."""
         found = self._tenants_by_queue(_NAMED, _SAMPLE)
-        backlogged = [queue for queue, sample in found.items() if len(sample) == _SAMPLE_SIZE and not is_parked(queue)]
+        full = [queue for queue, sample in found.items() if len(sample) == _SAMPLE_SIZE]
+        backlogged = [queue for queue in full if not StoredQueue.parse(queue).is_parked]
         if backlogged:
             found |= self._tenants_by_queue({"$in": backlogged}, _EACH_TENANT)
         return {queue: sorted(_unique_ids(found[queue])) for queue in sorted(found)}

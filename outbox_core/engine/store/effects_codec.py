@@ -23,7 +23,7 @@ from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import unlimited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.decoding import (
     StoredAttributes,
     StoredDocument,
@@ -138,6 +138,7 @@ def decode_effect(document: dict[str, Any]) -> Effect:
 
     fields["call"] = call
     fields["owner"] = owner
+    fields["queue"] = StoredQueue.parse(fields["queue"])
     fields["kind"] = kind
     has_task_attributes = document["attributes"] == _task_attributes()
     fields["attributes"] = TASK_ATTRIBUTES if has_task_attributes else fields["attributes"].to_domain()
@@ -242,7 +243,7 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         document["members"] = [list(member) for member in task.members]
     if task.is_revoked(revocations):
         document |= {"revoked": True, "state": State.PENDING.value, "not_before": now}
-        document["queue"] = unlimited_queue(task.queue) or None
+        document["queue"] = str(StoredQueue.parse(task.queue).shared) or None
     return document
 
 

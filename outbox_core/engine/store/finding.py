@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +11,7 @@ from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.outcomes import LONGEST_PASS_OVER, PASSED_OVER, THIS_WORKER, TransitionValues
 from outbox_core.engine.model.states import PAUSE_DUE, State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import is_separate, limited_queue, unlimited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.abandoned import abort_abandoned
 from outbox_core.engine.mongo.client import TOLERANT, estimated_now
 from outbox_core.engine.mongo.decoding import prefix_range
@@ -66,14 +67,15 @@ class WorkFinder:
         If a pause applies, the due calls are paused, including the parked ones. If the worker lacks the task, its
         pending calls, due or not, are moved to a separate stored queue for that task.
         """
+        queue = StoredQueue.parse(calls.queue)
         query = {
             "tenant_id": {"$gt": ""},
             **unrunnable_filter(calls),
-            "queue": one_queue(calls.queue, "", with_parked=is_separate(calls.queue)),
+            "queue": one_queue(calls.queue, "", with_parked=bool(queue.key)),
             "state": _PENDING,
             **(DUE if calls.pause else {}),
         }
-        moving = [{"$set": {"queue": {"$literal": limited_queue(calls.queue, calls.bot_id)}, "was_unknown": True}}]
+        moving = [{"$set": {"queue": {"$literal": str(replace(queue, key=calls.bot_id))}, "was_unknown": True}}]
         update = edge_update(PAUSE_DUE, TransitionValues()) if calls.pause else moving
         return self._update_some(query, update, "tasks_by_name", limit)
 
@@ -84,7 +86,7 @@ class WorkFinder:
         """
         query = {"tenant_id": {"$gt": ""}, "queue": queue, "state": _PENDING}
         fields = {
-            "queue": {"$cond": ["$was_unknown", {"$literal": unlimited_queue(queue) or None}, "$queue"]},
+            "queue": {"$cond": ["$was_unknown", {"$literal": str(StoredQueue.parse(queue).shared) or None}, "$queue"]},
             "was_unknown": "$$REMOVE",
         }
         return self._update_some(query, [{"$set": fields}], "queued", limit)

@@ -27,7 +27,7 @@ from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.polled import DueSchedule, Polled, Waiting
 from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue, limited_queue, parked_queue, queue_prefixes
+from outbox_core.engine.model.stored_queues import StoredQueue, queue_prefixes
 from outbox_core.engine.model.workers import PEER_FOR
 from outbox_core.engine.mongo.client import estimated_now
 from outbox_core.engine.mongo.errors import translated
@@ -270,8 +270,8 @@ def _sample(queues: Collection[str], until: datetime, closed: Collection[str], a
     conditions: list[dict[str, Any]] = [{"$in": stored_queues(queues, after or ""), **is_open}]
     if after is None and "" in queues:
         conditions.append(_DEFAULT_QUEUE)
-    elif after and after != broker_queue(after):
-        conditions.append({"$gt": after, "$lt": limited_queue(broker_queue(after), _LAST_CHARACTER), **is_open})
+    elif after and after != (name := StoredQueue.parse(after).name):
+        conditions.append({"$gt": after, "$lt": str(StoredQueue(name, key=_LAST_CHARACTER)), **is_open})
     pending = {"state": _PENDING, "not_before": {"$gte": FIRST_DATE, "$lte": until}}
     branches = [{**pending, "queue": condition} for condition in conditions]
     return [
@@ -320,7 +320,7 @@ def _schedules(app: str, until: datetime, limit: int) -> Stages:
 
 
 def _first_line(queue: str, wake_at: datetime, now: datetime) -> Waiting:
-    return Waiting(parked_queue(queue), ANY_TENANT, wake_at, (wake_at - now).total_seconds())
+    return Waiting(str(StoredQueue.parse(queue).parked), ANY_TENANT, wake_at, (wake_at - now).total_seconds())
 
 
 def _due_schedule(found: Mapping[str, Any]) -> DueSchedule:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from outbox_core.engine.model.stored_queues import PARKED, parked_queue, queue_prefixes, stored_forms
+from outbox_core.engine.model.stored_queues import PARKED, StoredQueue, queue_prefixes
 
 
 def one_queue(queue: str, default_queue: str, *, with_parked: bool = False) -> dict[str, Any] | str | None:
     """Return the condition for one stored queue. The default queue matches both with its name and without one."""
-    names = [name or None for name in stored_forms(queue, default_queue)]
+    names = [name or None for name in StoredQueue.parse(queue).forms(default_queue)]
     if with_parked:
-        names.append(parked_queue(queue))
+        names.append(str(StoredQueue.parse(queue).parked))
     return {"$in": names} if len(names) > 1 else names[0]
 
 

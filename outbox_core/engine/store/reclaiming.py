@@ -20,6 +20,7 @@ from outbox_core.engine.model import states
 from outbox_core.engine.model.leases import Held, Renewal
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.documents import ids_of
 from outbox_core.engine.mongo.errors import translated
@@ -158,7 +159,7 @@ class Reclaiming(EffectCollections):
             effect["_id"]
             for effect in expired
             if (runs := ends.get(stored_text(effect, "claimed_by")))
-            and runs.covers(stored_text(effect, "queue"), stored_text(effect, "ordering_key"))
+            and runs.covers(StoredQueue.parse(stored_text(effect, "queue")), stored_text(effect, "ordering_key"))
             and stored_count(effect, "spared") < self._limits.max_effect_attempts
         ]
 

@@ -20,7 +20,6 @@ from outbox_core.engine.model.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason,
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import broker_queue, unlimited_queue
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.transitions_codec import (
     NOW,
@@ -119,7 +118,7 @@ class RelativeWrites(EffectCollections):
         by_queue: dict[str, list[str]] = defaultdict(list)
         for row in rows:
             if not row.is_continued:
-                by_queue[unlimited_queue(row.queue)].append(row.effect_id)
+                by_queue[str(row.queue.shared)].append(row.effect_id)
         for queue, ids in by_queue.items():
             update = [*revoke_update(queue, terminate=terminate), *marks]
             self._update_all({**self._with_ids(ids), **_UNFINISHED}, update)
@@ -188,7 +187,7 @@ def _is_open(row: StoredEffect) -> bool:
 
 
 def _revoked(row: StoredEffect) -> Revoked:
-    queue = broker_queue(row.queue)
+    queue = row.queue.name
     claimed = row.state == State.CLAIMED
     task_id = split_key(row.effect_id)[-1]
     return Revoked(row.tenant_id, task_id, queue, claimed, tuple(row.dependent_tasks), bool(row.replaced_by))

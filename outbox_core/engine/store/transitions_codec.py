@@ -39,7 +39,7 @@ from outbox_core.engine.model.states import (
     NotBefore,
     State,
 )
-from outbox_core.engine.model.stored_queues import ENTRY, PARKED, unlimited_queue
+from outbox_core.engine.model.stored_queues import ENTRY, PARKED, StoredQueue
 from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.mongo.decoding import with_chunks
 from outbox_core.engine.store.effects_codec import call_fields
@@ -108,7 +108,7 @@ def revoke_update(queue: str, *, terminate: bool = False) -> list[dict[str, Any]
     The task then waits for no time, limit or ordering key, so a worker soon claims and drops it. With `terminate`, the
     update also records the claim whose run must end, if the task is claimed.
     """
-    unlimited = {"$literal": unlimited_queue(queue) or None}
+    unlimited = {"$literal": str(StoredQueue.parse(queue).shared) or None}
     fields = {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED, "state": _PENDING_UNLESS_CLAIMED, "queue": unlimited}
     fields[LINE] = "$$REMOVE"
     if terminate:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import EVENTS_KEY
 from outbox_core.engine.model.effect import TASK
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import CODE_FIELDS
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.errors import translated
@@ -78,7 +78,9 @@ class MongoWorkers:
         default queue may not have configured it.
         """
         calls = next(filter(None, map(self._newest_calls, _SAMPLES)), [])
-        pairs = {(broker_queue(stored_text(call, "queue")), stored_text(call, "default_queue")) for call in calls}
+        pairs = {
+            (StoredQueue.parse(stored_text(call, "queue")).name, stored_text(call, "default_queue")) for call in calls
+        }
         named = frozenset(default for _queue, default in pairs if default)
         return frozenset(queue for queue in named if (queue, queue) in pairs) or named
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.engine.model.causes import current_cause
 from outbox_core.engine.model.effect import Effect, NewTask
-from outbox_core.engine.model.stored_queues import unlimited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.chord_writes import (
     ChordMember,
     ChordReopened,
@@ -116,7 +116,7 @@ def end_task_id(chord_id: str, state: ChordState, round_id: str = "") -> str:
 
 
 def check_call(
-    entropy: Entropy, tenant_id: str, queue: str, write: ChordWrite, headers: Mapping[str, object] | None = None
+    entropy: Entropy, tenant_id: str, queue: StoredQueue, write: ChordWrite, headers: Mapping[str, object] | None = None
 ) -> NewTask:
     """Return a call of `CHECK` that carries a write to its chord, for the workers of a stored queue.
 
@@ -128,7 +128,7 @@ def check_call(
         task_id=entropy.token(),
         bot_id=CHECK,
         message=plain_message(write.chord_id, headers=headers),
-        queue=unlimited_queue(queue),
+        queue=str(queue.shared),
         chord_write=write,
         trace=dict(current_cause.get()),
     )
@@ -141,7 +141,7 @@ def ending_call(check: NewTask | Effect, message: str, found: ChordCheck) -> New
         task_id=end_task_id(found.chord_id, found.state, found.round),
         bot_id=END,
         message=plain_message(found.chord_id, found.state is ChordState.SUCCEEDED, headers=json.loads(message)),
-        queue=unlimited_queue(check.queue),
+        queue=str(StoredQueue.parse(str(check.queue)).shared),
         trace=check.trace,
     )
 
@@ -183,7 +183,7 @@ def _may_complete(write: ChordWrite) -> bool:
 
 
 def failed_parts(
-    entropy: Entropy, tenant_id: str, queue: str, members: Iterable[ChordMember], reason: str
+    entropy: Entropy, tenant_id: str, queue: StoredQueue, members: Iterable[ChordMember], reason: str
 ) -> list[NewTask]:
     """Return the calls that report members as failed, for when a task that they depend on has ended without a part."""
     parts = [Part(member.chord_id, member.task_id, succeeded=False, reason=reason) for member in members]

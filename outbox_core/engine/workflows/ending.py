@@ -15,7 +15,7 @@ from outbox_core.common.ids import OWN_TASKS
 from outbox_core.engine.model.effect import NewTask, Origin
 from outbox_core.engine.model.outcomes import RAISED, DropReason
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.chord_writes import ChordStarted, MemberAdded, Part
 from outbox_core.engine.workflows.chords import END, failed_parts
 from outbox_core.engine.workflows.steps import plain_message
@@ -101,7 +101,7 @@ def failing_after_run(entropy: Entropy, effect: Effect, error: str) -> list[NewT
         task_id=effect.task_id,
         bot_id=effect.name,
         message=effect.call.message,
-        queue=effect.queue,
+        queue=str(effect.queue),
         trace=effect.trace,
     )
     try:
@@ -117,7 +117,9 @@ def _failing_body(entropy: Entropy, end: Effect, message: str, error: str) -> li
     if earlier_error or not succeeded:
         return []
     failing = plain_message(chord_id, succeeded, error, headers=fields)
-    return [NewTask(tenant_id=end.tenant_id, task_id=entropy.token(), bot_id=END, message=failing, queue=end.queue)]
+    return [
+        NewTask(tenant_id=end.tenant_id, task_id=entropy.token(), bot_id=END, message=failing, queue=str(end.queue))
+    ]
 
 
 def follow_ons_of_revoked(
@@ -134,7 +136,7 @@ def follow_ons_of_revoked(
     if settled.edge.target is State.DONE:
         calls += _missing_parts(entropy, effect, calls, DropReason.REVOKED.value)
     if settled.replaced_by:  # The fenced write has ended it as revoked, and no worker will drop it.
-        queue = broker_queue(effect.queue)
+        queue = StoredQueue(effect.queue.name)
         has_followers = effect.call is not None and effect.call.has_followers
         calls.append(storing_revoked(entropy, effect.tenant_id, queue, [[effect.task_id, effect.name, ""]]))
         calls += ending_canvas(entropy, effect.tenant_id, queue, effect.task_id) if has_followers else []
@@ -158,35 +160,39 @@ def as_late_result(task: NewTask, reason: str) -> NewTask:
     return replace(task, chord_write=failed)
 
 
-def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: str, reason: str) -> list[NewTask]:
+def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: StoredQueue, reason: str) -> list[NewTask]:
     """Return the calls that fail the chords, and end the relatives, of a task that an operator cancels or discards."""
     parts = failed_parts(entropy, task.tenant_id, queue, task.members, reason)
     return [*parts, *ending_relatives(entropy, task, queue)]
 
 
-def ending_relatives(entropy: Entropy, task: StoredEffect, queue: str) -> list[NewTask]:
+def ending_relatives(entropy: Entropy, task: StoredEffect, queue: StoredQueue) -> list[NewTask]:
     """Return the calls that end the tasks which a stopped task continues, waits for or was replaced by."""
     replaced = ending_replaced(entropy, task.tenant_id, queue, task.continues)
     revoked = revoking(entropy, task.tenant_id, queue, task.dependent_tasks, like=task.task_id)
     return [*replaced, *revoked]
 
 
-def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequence[Sequence[str | None]]) -> NewTask:
+def storing_revoked(
+    entropy: Entropy, tenant_id: str, queue: StoredQueue, tasks: Sequence[Sequence[str | None]]
+) -> NewTask:
     """Return the call that marks cancelled tasks as revoked in the result backend, and sends `task_revoked`.
 
     A worker must do this, because operators' tools have neither a result backend nor the signal's receivers. Each task
     is its id, its name or "" to send no signal, and its `reply_to` or None to store no result.
     """
     message = plain_message(*tasks)
-    return NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=STORE_REVOKED, message=message, queue=queue)
+    return NewTask(
+        tenant_id=tenant_id, task_id=entropy.token(), bot_id=STORE_REVOKED, message=message, queue=str(queue)
+    )
 
 
-def ending_canvas(entropy: Entropy, tenant_id: str, queue: str, task_id: str) -> list[NewTask]:
+def ending_canvas(entropy: Entropy, tenant_id: str, queue: StoredQueue, task_id: str) -> list[NewTask]:
     """Return the call that revokes the results after a stopped task, and calls its error links if it is overdue."""
     return _own_call(END_CANVAS, entropy, tenant_id, queue, [task_id])
 
 
-def ending_replaced(entropy: Entropy, tenant_id: str, queue: str, task_ids: Sequence[str]) -> list[NewTask]:
+def ending_replaced(entropy: Entropy, tenant_id: str, queue: StoredQueue, task_ids: Sequence[str]) -> list[NewTask]:
     """Return the call that ends replaced tasks whose ids no later task will take over."""
     return _own_call(END_REPLACED, entropy, tenant_id, queue, task_ids)
 
@@ -222,7 +228,9 @@ def continuing(
     return calls
 
 
-def revoking(entropy: Entropy, tenant_id: str, queue: str, children: Sequence[str], *, like: str = "") -> list[NewTask]:
+def revoking(
+    entropy: Entropy, tenant_id: str, queue: StoredQueue, children: Sequence[str], *, like: str = ""
+) -> list[NewTask]:
     """Return a call that revokes `children`, the tasks that depend on an ended one, or nothing if there are none.
 
     If the task with the id `like` was terminated, or stopped without its undos, then so are they.
@@ -231,11 +239,11 @@ def revoking(entropy: Entropy, tenant_id: str, queue: str, children: Sequence[st
     return _own_call(REVOKE_CHILDREN, entropy, tenant_id, queue, [*children, *stopped])
 
 
-def _own_call(name: str, entropy: Entropy, tenant_id: str, queue: str, task_ids: Sequence[str]) -> list[NewTask]:
+def _own_call(
+    name: str, entropy: Entropy, tenant_id: str, queue: StoredQueue, task_ids: Sequence[str]
+) -> list[NewTask]:
     """Return a call of the built-in task `name` for these ids, or nothing if there are none."""
     if not task_ids:
         return []
     message = plain_message(*task_ids)
-    return [
-        NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=name, message=message, queue=broker_queue(queue))
-    ]
+    return [NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=name, message=message, queue=queue.name)]

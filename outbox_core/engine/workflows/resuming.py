@@ -46,7 +46,7 @@ class Resumption:
     def startable(self) -> Startable:
         """The caller, which is due once the step is stored."""
         effect = self.caller.effect
-        return Startable(effect.task_id, WorkKind(effect.tenant_id, effect.queue, effect.bot_id), effect.rank)
+        return Startable(effect.task_id, WorkKind(effect.tenant_id, str(effect.queue), effect.bot_id), effect.rank)
 
     def as_claimed(self, now: datetime) -> Effect:
         """Return the caller as a claim would read it after the step has been stored."""

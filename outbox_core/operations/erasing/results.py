@@ -20,7 +20,6 @@ from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import ACCUMULATE, PUBLISH, NewTask
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.ending import FORGET_RESULTS, WRITE_RESULT
 from outbox_core.engine.workflows.places import root_key
 from outbox_core.engine.workflows.steps import plain_message
@@ -85,7 +84,7 @@ class ResultEraser:
         by_route = defaultdict(list)
         for task in tasks:
             if not is_built_in(task.name) or task.name in {ACCUMULATE, PUBLISH}:
-                by_route[task.name, broker_queue(task.queue) or task.default_queue].append(task)
+                by_route[task.name, task.queue.name or task.default_queue].append(task)
         by_target: dict[_Target, list[StoredEffect]] = defaultdict(list)
         for (name, queue), routed in by_route.items():
             for target in self._targets(name, queue):
@@ -182,7 +181,7 @@ class ResultEraser:
         deadline = 0.0
         while self.has_asked_workers and not self._runtime.stopping():
             calls = [call for call in self._open_calls(FORGET_RESULTS, tenant_id, _IDS_PER_CALL) if not call.retries]
-            ids = {call.effect_id for call in calls if any(one.consumes(broker_queue(call.queue)) for one in live)}
+            ids = {call.effect_id for call in calls if any(one.consumes(call.queue.name) for one in live)}
             if ids != waiting:
                 waiting = ids
                 deadline = clock.monotonic() + _PATIENCE_S
@@ -194,7 +193,7 @@ class ResultEraser:
         """Return why results have not been forgotten, by task id. It includes those of earlier commands."""
         reasons = dict.fromkeys(sorted(self._shared_ids), _SHARED_ID)
         for call in self._open_calls(FORGET_RESULTS, tenant_id, MAX_LISTED):
-            reason = f"{FORGET_RESULTS} waits for a worker of the queue {broker_queue(call.queue) or '(default)'}"
+            reason = f"{FORGET_RESULTS} waits for a worker of the queue {call.queue.name or '(default)'}"
             if call.last_error:
                 reason = f"{FORGET_RESULTS} has not succeeded yet: {one_line(call.last_error)}"
             reasons |= dict.fromkeys(read_message(call.message).get("args", ())[1:], reason)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.engine.limits.survey import Source
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import limiter_key, named_queue, parked_queue, unparked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import default_queue
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def calls_ahead(context: ExplainContext, effect: StoredEffect, quota: Quota) -> 
 
 def key_turn(context: ExplainContext, effect: StoredEffect) -> Place | None:
     """Return a task's place if other keys of its tenant take turns with its key. Only workers know whose is next."""
-    quota = next((one for one in context.quotas.get(limiter_key(effect.queue), ()) if one.per_key), None)
+    quota = next((one for one in context.quotas.get(effect.queue.key, ()) if one.per_key), None)
     if quota is None or context.deployment is None or not quota.digest_in(effect.charges):
         return None
     calls, is_complete = _of_each_key(context, context.deployment, effect, quota)
@@ -59,8 +59,8 @@ def _of_each_key(
     context: ExplainContext, store: Store, effect: StoredEffect, quota: Quota
 ) -> tuple[list[StoredEffect], bool]:
     """Return some due calls of each key that is not known to be full, and whether all those keys were read."""
-    queue = named_queue(unparked_queue(effect.queue), _default(context))
-    lines = store.limited_calls.due_lines(parked_queue(queue), context.now, MAX_AHEAD)
+    queue = str(effect.queue.unparked.named(_default(context)))
+    lines = store.limited_calls.due_lines(str(StoredQueue.parse(queue).parked), context.now, MAX_AHEAD)
     calls = [line.call for line in lines]
     source = Source(queue, _default(context))
     after = ""

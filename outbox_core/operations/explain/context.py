@@ -10,7 +10,6 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue, limiter_key
 from outbox_core.engine.model.workers import default_queue, only_default_queue
 from outbox_core.engine.pauses.scopes import PauseKind, holds
 from outbox_core.errors import AccessDeniedError
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.engine.limits.limiters import Limiter
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_queues import StoredQueue
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.pauses.scopes import Pause
     from outbox_core.events.model import LogEntry
@@ -184,7 +184,7 @@ class ExplainContext:
 
     def limits_of(self, effect: StoredEffect) -> list[AppliedLimit]:
         """Return the limits of an effect. If no worker has reported any, return the one that was last used."""
-        name = limiter_key(effect.queue)
+        name = effect.queue.key
         if not name:
             return []
         if self.deployment is not None and (found := self._declared_limits(self.deployment, effect)):
@@ -195,7 +195,7 @@ class ExplainContext:
     def _declared_limits(self, deployment: Store, effect: StoredEffect) -> list[AppliedLimit]:
         tenant_id = effect.tenant_id
         found = []
-        for quota in needed_quotas(self.quotas, effect.queue):
+        for quota in needed_quotas(self.quotas, str(effect.queue)):
             digest = quota.digest_in(effect.charges)
             key = quota.limiter_key(tenant_id, digest)
             controls = deployment.limiters.controls_of({quota.key, key})
@@ -220,15 +220,15 @@ class ExplainContext:
             )
         )
 
-    def task_pauses(self, name: str, queue: str, sub_id: str = "") -> list[Pause]:
+    def task_pauses(self, name: str, queue: StoredQueue, sub_id: str = "") -> list[Pause]:
         """Return the pauses of the tenant and those that select a task, given its name, queue and subscription."""
-        queue = broker_queue(queue) or default_queue(self.workers or ())
+        queue_name = queue.name or default_queue(self.workers or ())
         applying = [pause for pause in self._pauses if pause.scope.applies_to(self.store.tenant_id)]
         return [
             one
             for one in applying
             if one.scope.kind is PauseKind.TENANT
-            or one.scope.holds_task(name, queue)
+            or one.scope.holds_task(name, queue_name)
             or holds([one.scope], sub_id, name)
         ]
 

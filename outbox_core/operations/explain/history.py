@@ -11,7 +11,6 @@ from outbox_core.engine.model.effect import DEAD_EVENT, PROJECTION, TASK
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.outcomes import DELIVERED
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import queue_label
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.model import AttemptSummary, EffectSummary, OperatorAction, RunSummary
 from outbox_core.operations.explain.steps import describe_wait
@@ -212,7 +211,7 @@ def _pending_text(effect: StoredEffect, now: datetime, waits: Sequence[str]) -> 
     why = f"; suspended in step {wait.name!r}" if wait else _retry_reason(effect.last_error, effect.error_class)
     if due > now:
         return f"waiting until {moment(due)}{why}" + _because(waits)
-    queue = queue_label(effect.queue, effect.default_queue)
+    queue = effect.queue.label(effect.default_queue)
     of_queue = f" of queue {queue}" if queue else ""
     return f"due since {moment(due)}{why}" + _because(waits or [f"waiting for a worker{of_queue}"])
 

@@ -9,7 +9,6 @@ from outbox_core.common.ids import LIBRARY_PREFIXES, split_key
 from outbox_core.engine.model.effect import PROJECTION
 from outbox_core.engine.model.flow import LAUNCH_KEYS
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue, queue_label
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.explain.ahead import MAX_AHEAD, ahead_text, key_turn
 from outbox_core.operations.explain.history import STAGED_WAIT, moment, span
@@ -93,7 +92,7 @@ def _missing_worker(context: ExplainContext, effect: StoredEffect) -> str:
     if context.workers is None or context.deployment is None:
         return ""
     probe = context.deployment.write_probe
-    queue = queue_label(effect.queue, context.only_default_queue)
+    queue = effect.queue.label(context.only_default_queue)
     live = [worker for worker in context.workers if worker.alive]
     start = f"start one with `celery worker{f' -Q {queue}' if queue else ''}`"
     if not context.workers:
@@ -113,7 +112,7 @@ def _missing_worker(context: ExplainContext, effect: StoredEffect) -> str:
 
 def _able(workers: Iterable[Worker], effect: StoredEffect) -> list[Worker]:
     name = effect.name
-    queue = broker_queue(effect.queue)
+    queue = effect.queue.name
     consumers = [worker for worker in workers if worker.alive and worker.consumes(queue)]
     if name.startswith(LIBRARY_PREFIXES) or effect.kind == PROJECTION:
         return consumers
@@ -134,7 +133,7 @@ def _turn(context: ExplainContext, effect: StoredEffect) -> list[str]:
     turn = key_turn(context, effect)
     ahead = turn.text if turn else ahead_text(_count_ahead(context, effect))
     if context.workers is None:
-        queue = queue_label(effect.queue, context.only_default_queue)
+        queue = effect.queue.label(context.only_default_queue)
         denied = "; to see the workers, run `outbox schema --roles`" if context.deployment else ""
         return [f"waiting for a worker{f' of queue {queue}' if queue else ''}; {ahead}{denied}"]
     able = _able(context.workers, effect)
@@ -149,5 +148,5 @@ def _turn(context: ExplainContext, effect: StoredEffect) -> list[str]:
 
 def _count_ahead(context: ExplainContext, effect: StoredEffect) -> int:
     """Count within the tenant, because tenants take turns."""
-    line = context.store.effects.next_in_queue(effect.queue, MAX_AHEAD, context.only_default_queue)
+    line = context.store.effects.next_in_queue(str(effect.queue), MAX_AHEAD, context.only_default_queue)
     return line.index(effect.effect_id) if effect.effect_id in line else len(line)

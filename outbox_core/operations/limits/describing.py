@@ -11,7 +11,7 @@ from outbox_core.common.ids import join_key
 from outbox_core.engine.limits.charges import Key, charge_for
 from outbox_core.engine.limits.limiters import MAX_COUNTED
 from outbox_core.engine.limits.quotas import capacity_of, control_keys
-from outbox_core.engine.model.stored_queues import is_entry, limiter_key
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.limits.reading import MAX_HELD, KeyUse, KnownLimits, LimitSetting, LimitStatus, TaskUse
 from outbox_core.operations.limits.targets import Part, Target
@@ -85,7 +85,7 @@ def plain_key(store: Store, known: KnownLimits, target: Target) -> str | None:
     if texts := store.limit_admin.key_texts([target.limiter_key]):
         return texts[target.limiter_key]
     names = known.names_under(quota)
-    queues = [queue for queue in store.limit_admin.queues() if limiter_key(queue) in names]
+    queues = [queue for queue in store.limit_admin.queues() if StoredQueue.parse(queue).key in names]
     key = charge_for(store.limit_admin.charges(queues, part.tenant_id, _entry_of(target)), quota.key).key
     return key.text if key else None
 
@@ -121,7 +121,7 @@ class _Describer:
         self._since = self._now.replace(second=0, microsecond=0) - timedelta(minutes=1)
         self._queues: dict[str, list[str]] = defaultdict(list)
         for queue in self._admin.queues():
-            self._queues[limiter_key(queue)].append(queue)
+            self._queues[StoredQueue.parse(queue).key].append(queue)
 
     def describe(self, targets: Sequence[Target], after: str = "") -> list[LimitStatus]:
         targets = [_with_key(target, plain_key(self._store, self._known, target)) for target in targets]
@@ -184,7 +184,10 @@ class _Describer:
     def _uses(self, target: Target, queues: Iterable[str], limit: int) -> list[QueueUse]:
         """A call that has its lasting permit may be due, but does not wait for that limit."""
         uses = [self._admin.use(queue, target.part.tenant_id, _entry_of(target), self._now, limit) for queue in queues]
-        return [use if is_entry(use.queue) or not target.quota.is_lasting else use._replace(waiting=0) for use in uses]
+        is_lasting = target.quota.is_lasting
+        return [
+            use if StoredQueue.parse(use.queue).is_entry or not is_lasting else use._replace(waiting=0) for use in uses
+        ]
 
     def _below(self, target: Target, after: str) -> _Below:
         below = _Below()

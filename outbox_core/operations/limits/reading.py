@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import is_built_in, task_bot_id
 from outbox_core.engine.limits.claiming.rules import awaited_in
 from outbox_core.engine.limits.quotas import LASTING, SHARED, Quota, limit_of
-from outbox_core.engine.model.stored_queues import ENDPOINT, limiter_key
+from outbox_core.engine.model.stored_queues import ENDPOINT, StoredQueue
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.operations.limits.targets import Part, Target
 from outbox_core.tasks.display import similar_names
@@ -210,7 +210,7 @@ def declared_quotas(own: Mapping[str, tuple[Quota, ...]], workers: Sequence[Work
 
 def needed_quotas(declared: Mapping[str, tuple[Quota, ...]], queue: str) -> tuple[Quota, ...]:
     """Return the limits that a stored queue's calls need permits of, or else their task's limit without values."""
-    name = limiter_key(queue)
+    name = StoredQueue.parse(queue).key
     return tuple(awaited_in(queue, declared.get(name, ()))) or (Quota(name),)
 
 

@@ -123,10 +123,10 @@ class TaskOperatorMethods(OperatorMethods):
 
     def _stored_queues(self, queue: str | None) -> tuple[str, ...]:
         """Return the names under which a queue's tasks are stored. Some of the default queue's have none."""
-        from outbox_core.engine.model.stored_queues import stored_forms
+        from outbox_core.engine.model.stored_queues import StoredQueue
         from outbox_core.engine.model.workers import only_default_queue
 
-        return () if queue is None else stored_forms(queue, only_default_queue(self.store.workers))
+        return () if queue is None else StoredQueue.parse(queue).forms(only_default_queue(self.store.workers))
 
     def _work_of(self, event_id: str, tenant_id: str | None) -> Iterator[str]:
         """Yield the effect ids of an event's work, including a task into which its call was merged, and copies."""

@@ -18,7 +18,7 @@ from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.outcomes import CANCELLED
 from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue, large_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.ending import (
     calls_after_operator,
     ending_canvas,
@@ -116,7 +116,7 @@ def run_now(
         return tenant.effects.run_many_now(opened.transaction, ids, request)
 
     changed = retry_transaction(tenant, runtime, write) if ids else frozenset()
-    for queue in {row.queue for row in rows if row.effect_id in changed}:
+    for queue in {str(row.queue) for row in rows if row.effect_id in changed}:
         hint_queue(runtime.hints, tenant.tenant_id, queue)
     return changed
 
@@ -279,9 +279,9 @@ class TaskChanger:
             revoke = partial(revoke_tasks, self._store, self._runtime, task_ids, tenant.tenant_id, **how)
             with_retries(self._runtime, revoke)
 
-    def _calls_after(self, row: StoredEffect, queue: str) -> list[NewTask]:
-        if large_queue(row.queue) == row.queue:
-            queue = large_queue(queue)
+    def _calls_after(self, row: StoredEffect, queue: StoredQueue) -> list[NewTask]:
+        if row.queue.large == row.queue:
+            queue = queue.large
         return calls_after_operator(self._runtime.entropy, row, queue, CANCELLED)
 
     @cached_property
@@ -289,21 +289,23 @@ class TaskChanger:
         return with_retries(self._runtime, self._store.workers.all)
 
 
-def consumed_queue(row: StoredEffect, workers: Sequence[Worker]) -> str:
+def consumed_queue(row: StoredEffect, workers: Sequence[Worker]) -> StoredQueue:
     """Return the task's queue, or another of its service if that has no worker, a common reason to cancel."""
-    own = broker_queue(row.queue)
+    own = row.queue.name
     live = [worker for worker in workers if worker.alive]
     if own and any(worker.consumes(own) for worker in live):
-        return own
+        return StoredQueue(own)
     with_task = {worker.default_queue for worker in workers if row.name in worker.tasks}
     services = with_task & {own, row.default_queue} or with_task
     candidates = [worker for worker in live if worker.default_queue in services or not services]
     queues = [worker.default_queue for worker in candidates if worker.consumes("")]
     queues += [queue for worker in candidates for queue in worker.queues]
-    return queues[0] if queues else own
+    return StoredQueue.parse(queues[0] if queues else own)
 
 
-def _results_by_queue(rows: Sequence[StoredEffect], workers: Sequence[Worker]) -> dict[str, list[list[str | None]]]:
+def _results_by_queue(
+    rows: Sequence[StoredEffect], workers: Sequence[Worker]
+) -> dict[StoredQueue, list[list[str | None]]]:
     """Each service has its own result backend."""
     by_queue = defaultdict(list)
     for row in rows:

@@ -12,7 +12,6 @@ from outbox_core.common.tags import read_tags
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import LAUNCH, TASK
 from outbox_core.engine.model.outcomes import DISCARDED
-from outbox_core.engine.model.stored_queues import queue_label
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.masking import call_for_display, without_secrets
 from outbox_core.tasks.display import first_step_time, hidden_in, json_text, one_line, parameters_of
@@ -145,7 +144,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
         tenant_id=effect.tenant_id,
         effect_id=effect.effect_id,
         name=effect.name or kind,
-        queue=queue_label(effect.queue, default_queue),
+        queue=effect.queue.label(default_queue),
         state=state,
         arguments=one_line(call_text(call)),
         retries=effect.retries + max(0, retried_attempts),

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS, is_built_in, task_bot_id
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.tasks.display import similar_names
@@ -47,7 +47,8 @@ def unknown_name(store: Store, name: str, others: Iterable[str] = ()) -> str:
 def unknown_queue(store: Store, queue: str) -> str:
     """Say that no worker or unfinished task has this queue, or return ""."""
     workers = store.workers.all()
-    stored = {broker_queue(one.queue) for one in store.metrics.task_counts(None, _BUDGET, all_work=True).counts}
+    counts = store.metrics.task_counts(None, _BUDGET, all_work=True).counts
+    stored = {StoredQueue.parse(one.queue).name for one in counts}
     reported = {name for worker in workers for name in (worker.default_queue, *worker.queues)}
     queues = {*(reported or [only_default_queue(store.workers)]), *stored} - {""}
     return "" if queue in queues | {""} else f"no queue named {queue!r} is known{_near(queue, queues)}"

@@ -12,7 +12,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import subjects_of
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.effect import PROJECTION
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.meters import REST, Alarm
@@ -200,7 +200,7 @@ def _by_series(counts: Iterable[TaskCount]) -> dict[Series, Counter[str]]:
         if one.tenant_id:
             stored[Series(By.TENANT, one.tenant_id)][one.state] += one.tasks
         stored[Series(By.NAME, one.name or PROJECTION)][one.state] += one.tasks
-        stored[Series(By.QUEUE, broker_queue(one.queue))][one.state] += one.tasks
+        stored[Series(By.QUEUE, StoredQueue.parse(one.queue).name)][one.state] += one.tasks
     return stored
 
 

@@ -11,7 +11,7 @@ from outbox_core.common.ids import task_key
 from outbox_core.common.tags import traced_entries
 from outbox_core.engine.model.effect import STORE_CALLS, TASK
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.narrowing import first_tasks
@@ -79,7 +79,7 @@ def _may_select_new_calls(scan: TaskScan) -> bool:
 
 def _may_match(scan: TaskScan, member: NewTask) -> bool:
     """A search and a range of times are not applied, so they may count too many."""
-    if scan.queues and broker_queue(member.queue) not in scan.queues:
+    if scan.queues and StoredQueue.parse(member.queue).name not in scan.queues:
         return False
     if scan.among is not None and task_key(member.tenant_id, member.task_id) not in scan.among:
         return False

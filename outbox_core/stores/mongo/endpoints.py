@@ -15,7 +15,7 @@ from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.engine.limits.store.limiters_codec import LIMITERS
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import endpoint_of, unlimited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, LAST_FIRST, STATE_INDEX
@@ -120,8 +120,8 @@ def _release(delivery: dict[str, Any]) -> UpdateOne | None:
     """Return the write that a delivery needs, if any. It applies only if the fields that were read are unchanged."""
     fields: dict[str, Any] = {}
     queue = stored_text(delivery, "queue")
-    if endpoint_of(queue):
-        fields["queue"] = {"$literal": unlimited_queue(queue) or None}
+    if StoredQueue.parse(queue).endpoint:
+        fields["queue"] = {"$literal": str(StoredQueue.parse(queue).shared) or None}
     if stored_text(delivery, "error_class") == RetryLater.__name__:
         fields["not_before"] = {"$min": ["$not_before", NOW]}
         fields["refusals"] = "$$REMOVE"

@@ -10,7 +10,6 @@ from outbox_core.engine.limits.limiters import Limiter
 from outbox_core.engine.limits.store.limiters_codec import LIMITERS
 from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
 from outbox_core.engine.limits.turns import LimiterRef
-from outbox_core.engine.model.stored_queues import limiter_key
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.workers import MongoWorkers
@@ -45,7 +44,7 @@ def in_progress(database: Database[dict[str, Any]], keys: Collection[str], now: 
 
 def with_room(database: Database[dict[str, Any]], waiting: Sequence[DueLine], now: datetime) -> list[DueLine]:
     """Return those calls of one entry queue whose lasting limiters are not full, or all if the limit is unknown."""
-    quota = _reported_quota(database, limiter_key(waiting[0].call.queue)) if waiting else None
+    quota = _reported_quota(database, waiting[0].call.queue.key) if waiting else None
     if quota is None:
         return list(waiting)
     refs = [LimiterRef(quota, one.call.tenant_id, quota.digest_in(one.call.charges)) for one in waiting]

@@ -17,7 +17,7 @@ from outbox_core.engine.limits.store.limiters_codec import LIMITERS
 from outbox_core.engine.limits.store.lines_mongo import IS_PARKED
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import is_entry, is_parked, named_queue, unparked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.client import TOLERANT, estimated_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
@@ -51,7 +51,7 @@ class MongoLimitedCalls:
         self._lines = database.get_collection(LIMITERS, codec_options=TOLERANT)
 
     def parked_queues(self) -> list[str]:
-        return list(filter(is_parked, self.intended_waits()))
+        return [queue for queue in self.intended_waits() if StoredQueue.parse(queue).is_parked]
 
     def intended_waits(self) -> list[str]:
         """Return the parked and the entry queues that have calls. Being due does not mean that these can start."""
@@ -66,16 +66,16 @@ class MongoLimitedCalls:
         self, queue: str, until: datetime, limit: int = _MAX_STARTABLE, paused: Collection[str] = ()
     ) -> list[DueLine]:
         """Return some calls of a parked or an entry queue that their lines and lasting limits let start by `until`."""
-        if not is_entry(queue):
+        if not StoredQueue.parse(queue).is_entry:
             return self.due_lines(queue, until, limit, paused)
-        read = self.due_lines if is_parked(queue) else self._due_without_lines
+        read = self.due_lines if StoredQueue.parse(queue).is_parked else self._due_without_lines
         return with_room(self._database, read(queue, until, _MAX_STARTABLE, paused), estimated_now(self._database))
 
     def _due_without_lines(self, queue: str, until: datetime, limit: int, paused: Collection[str]) -> list[DueLine]:
         return [DueLine(call, call.not_before or until) for call in self.due_calls(queue, until, limit, paused)]
 
     def due_lines(self, queue: str, until: datetime, limit: int, paused: Collection[str] = ()) -> list[DueLine]:
-        of_queue = {"of_queue": unparked_queue(queue)}
+        of_queue = {"of_queue": str(StoredQueue.parse(queue).unparked)}
         tenants = {"$gt": "", "$nin": list(paused)}
         first = [
             {"$match": {"queue": queue, **IS_PARKED, "tenant_id": tenants}},
@@ -98,7 +98,7 @@ class MongoLimitedCalls:
             return [DueLine(StoredEffect(line["first"][0]), line["wake_at"]) for line in found]
 
     def has_outdated_line(self, queue: str, rules: str) -> bool:
-        query = {"of_queue": unparked_queue(queue), "rules": {"$ne": rules}}
+        query = {"of_queue": str(StoredQueue.parse(queue).unparked), "rules": {"$ne": rules}}
         with translated():
             return self._lines.find_one(query, ["_id"], sort=[("rules", 1)]) is not None
 
@@ -110,7 +110,7 @@ class MongoLimitedCalls:
         self, call: StoredEffect, quota: Quota, now: datetime, limit: int, default_queue: str
     ) -> list[StoredEffect]:
         digest = quota.digest_in(call.charges)
-        queue = named_queue(unparked_queue(call.queue), default_queue)
+        queue = str(call.queue.unparked.named(default_queue))
         query = {**_due(now), "queue": one_queue(queue, default_queue, with_parked=quota.is_divided)}
         if quota.per_tenant or not digest:
             query["tenant_id"] = call.tenant_id
@@ -131,7 +131,7 @@ class MongoLimitedCalls:
 
 
 def _is_intended_wait(queue: str) -> bool:
-    return is_parked(queue) or is_entry(queue)
+    return StoredQueue.parse(queue).is_parked or StoredQueue.parse(queue).is_entry
 
 
 def _due(until: datetime) -> dict[str, Any]:
@@ -139,4 +139,4 @@ def _due(until: datetime) -> dict[str, Any]:
 
 
 def _line_of(call: StoredEffect) -> str:
-    return stored_text(call.document, LINE) if is_parked(call.queue) else ""
+    return stored_text(call.document, LINE) if call.queue.is_parked else ""

@@ -19,7 +19,7 @@ from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
 from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
 from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.engine.model.states import LIVE, State
-from outbox_core.engine.model.stored_queues import ENDPOINT, broker_queue, is_left_queue, is_separate, limiter_key
+from outbox_core.engine.model.stored_queues import ENDPOINT, StoredQueue
 from outbox_core.engine.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
@@ -261,8 +261,8 @@ class MongoMetricsStore:
         due: Counter[str] = Counter()
         for one in found:
             queue = str(one["_id"] or "")
-            if not is_separate(queue) or is_left_queue(queue) or self._was_unknown(queue, query):
-                due[broker_queue(queue)] += one["count"]
+            if not StoredQueue.parse(queue).key or StoredQueue.parse(queue).is_left or self._was_unknown(queue, query):
+                due[StoredQueue.parse(queue).name] += one["count"]
         return due
 
     def demand(self, now: datetime) -> list[QueueDemand]:
@@ -419,7 +419,7 @@ def _held_endpoint_queues(database: Database[dict[str, Any]]) -> list[str]:
     if not held:
         return []
     live = {"queue": {"$gt": ""}, "state": {"$in": LIVE_STATES}}
-    return [queue for queue in distinct_values(database, "queue", live, "queued") if limiter_key(queue) in held]
+    return [one for one in distinct_values(database, "queue", live, "queued") if StoredQueue.parse(one).key in held]
 
 
 def _first_due(state: State) -> list[dict[str, Any]]:

@@ -21,7 +21,7 @@ from outbox_core.common.pickles import former_modules
 from outbox_core.common.redaction import hidden_values, without_values
 from outbox_core.common.user_code import positional_parameters
 from outbox_core.engine.model.chunks import is_large
-from outbox_core.engine.model.stored_queues import broker_queue, large_queue, moved_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.engine.workflows.chord_writes import ChordStarted, MemberAdded, Part
 from outbox_core.engine.workflows.chords import RESUME, check_call, task_ids
@@ -186,7 +186,7 @@ class DurableBackend(FailureHooks):
         check_follow_ons(self.app, mark.tenant_id, body)
         with suppress(InvalidInputError):  # The members' serializer may accept it.
             if is_large(self._encoded(mark, body, body).text):  # An earlier release could not end this chord.
-                mark = mark._replace(queue=large_queue(mark.queue))
+                mark = mark._replace(queue=str(StoredQueue.parse(mark.queue).large))
         outer = tuple(dict.fromkeys(member for _mark, member, _body in chord_members(body)))
         started = ChordStarted(chord_id, "", _shape(results), place_of_chord(self.app, chord_id, body), outer)
         fields: dict[str, Any] = {"args": [{**body, "options": dict(body.options)}], "kwargs": {}}
@@ -301,24 +301,25 @@ class DurableBackend(FailureHooks):
     def _call(self, mark: ChordMark, write: ChordWrite, headers: Mapping[str, Any] | None = None) -> NewTask:
         return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, self._queue(mark), write, headers)
 
-    def _queue(self, mark: ChordMark) -> str:
+    def _queue(self, mark: ChordMark) -> StoredQueue:
         """Return the chord's queue or, if that has no name or a deploy has left it without workers, the member's."""
+        queue = StoredQueue.parse(mark.queue)
         attempt = current_attempt.get()
         if attempt is None:
-            return mark.queue
-        own = broker_queue(attempt.run.runtime.named_queue(attempt.run.effect.queue))
-        if own == broker_queue(mark.queue):
-            return mark.queue
+            return queue
+        own = attempt.run.effect.queue.name or attempt.run.runtime.default_queue
+        if own == queue.name:
+            return queue
         body = attempt.task.request.chord
         if not body or None in (task_of(self.app, one) for one in walk(body)):  # This worker could not call it.
-            return mark.queue
-        if not broker_queue(mark.queue):  # Another service must not call the body.
-            return moved_queue(mark.queue, own)
+            return queue
+        if not queue.name:  # Another service must not call the body.
+            return replace(queue, name=own)
         with suppress(TransientError):
             live = [worker for worker in self.app.outbox.store.workers.recent() if worker.alive]
-            if live and not any(worker.consumes(broker_queue(mark.queue)) for worker in live):
-                return own
-        return mark.queue
+            if live and not any(worker.consumes(queue.name) for worker in live):
+                return StoredQueue(own)
+        return queue
 
 
 def _caller_id(body: Any, result: object) -> str:

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 from outbox_core.common.tags import without_tags
 from outbox_core.engine.model.chunks import KEPT, chunk_ids, distinct, packed, split, unpacked
 from outbox_core.engine.model.effect import STORE_CALLS, NewTask, Origin
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.places import Place
 from outbox_core.tasks.sql.rows import decode_calls, encode_row
 
@@ -23,11 +22,12 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.common.system import Entropy
+    from outbox_core.engine.model.stored_queues import StoredQueue
 
 BATCH = 2_000
 
 
-def in_batches(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> list[NewTask]:
+def in_batches(entropy: Entropy, queue: StoredQueue, calls: Sequence[NewTask]) -> list[NewTask]:
     """Return the calls, with those beyond the first BATCH inside calls of STORE_CALLS in a stored queue."""
     stored_now = []
     later: dict[tuple[str, Origin | None], list[NewTask]] = defaultdict(list)
@@ -39,7 +39,9 @@ def in_batches(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> list[N
         else:
             stored_now.append(call)
     for alike in later.values():
-        stored_now += [_holding(entropy, queue, alike[start : start + BATCH]) for start in range(0, len(alike), BATCH)]
+        stored_now += [
+            _holding(entropy, queue.name, alike[start : start + BATCH]) for start in range(0, len(alike), BATCH)
+        ]
     return stored_now
 
 
@@ -62,7 +64,7 @@ def _holding(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> NewTask:
         task_id=entropy.token(),
         bot_id=STORE_CALLS,
         message=json.dumps({**json.loads(outline), KEPT: kept}),
-        queue=broker_queue(queue),
+        queue=queue,
         members=tuple(member for call in calls for member in call.members),
         default_queue=calls[0].default_queue,
         # Its workflow leads an erasure to it, and a worker, instead of a TTL index, ends its retention.

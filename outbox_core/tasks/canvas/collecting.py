@@ -18,6 +18,7 @@ from outbox_core.common.ids import as_id
 from outbox_core.common.redaction import REDACTED, redact_arguments
 from outbox_core.common.user_code import catchable, positional_parameters
 from outbox_core.engine.model.effect import PUBLISH
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.canvas.batches import in_batches
@@ -71,7 +72,7 @@ def send_canvas(canvas: Canvas, session: object, *, follows: bool) -> None:
         calls = [*without_members_places(canvas.calls), *(relayed(canvas, one) for one in canvas.messages)]
         attempt = current_attempt.get()
         if attempt is None or not attempt.is_ending:  # A run divides the calls that follow it when it ends.
-            calls = in_batches(canvas.app.outbox.runtime.entropy, canvas.queue, calls)
+            calls = in_batches(canvas.app.outbox.runtime.entropy, StoredQueue.parse(canvas.queue), calls)
         store_calls(canvas.app, calls, session)
         return
     for message in canvas.messages:

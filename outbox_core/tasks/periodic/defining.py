@@ -14,7 +14,7 @@ from outbox_core.common.checks import checks_of
 from outbox_core.common.django_schemas import schema_headers
 from outbox_core.common.tags import only_tags
 from outbox_core.engine.model.chunks import is_large
-from outbox_core.engine.model.stored_queues import unkeyed_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import walk
@@ -130,9 +130,8 @@ def scheduled_call(task: Any, key: str, name: str, tenant_id: str, call: Mapping
     if isinstance(built.due, timedelta) and built.due:  # A countdown begins with each occurrence.
         built = replace(built, message=json.dumps({**json.loads(built.message), "eta": None}))
     # The task's limits may change meanwhile, so the stored call has none of their keys or costs.
-    return replace(
-        built, task_id="occurrence", trace=only_tags(built.trace), charges=(), queue=unkeyed_queue(built.queue)
-    )
+    queue = replace(StoredQueue.parse(built.queue), is_parked=False, is_entry=False, is_keyed=False)
+    return replace(built, task_id="occurrence", trace=only_tags(built.trace), charges=(), queue=str(queue))
 
 
 def _check(task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: Mapping[str, Any]) -> None:

@@ -98,7 +98,7 @@ def run_batch(
     begun = [_begin(run, begin) for run in runs]
     members = [one for one in begun if isinstance(one, BatchMember)]
     outcomes: dict[BatchMember, Outcome] = {
-        one: Rerouted(Placement(one.job.effect.queue, one.job.effect.rank)) for one in members
+        one: Rerouted(Placement(str(one.job.effect.queue), one.job.effect.rank)) for one in members
     }
     clock = runs[0].runtime.clock
     runs_once = task.transactional or runs[0].job.has_rate

@@ -5,6 +5,7 @@ A task has no run record, so one write settles it and its id has one deduplicati
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
@@ -29,13 +30,7 @@ from outbox_core.engine.model.outcomes import (
     Paused,
     Rerouted,
 )
-from outbox_core.engine.model.stored_queues import (
-    entered_queue,
-    is_left_queue,
-    is_separate,
-    left_queue,
-    unlimited_queue,
-)
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.runnable import drop_reason, is_paused
 from outbox_core.engine.run.running import acting_for, assigned, contended, running
 from outbox_core.engine.workflows.paths import PathChange
@@ -91,18 +86,18 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
 def _check_place(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted | Failed | None:
     """Return the outcome of a call that is in the wrong stored queue. Marks a job that must first complete its call."""
     effect = job.effect
-    has_permit = is_separate(effect.queue) and not is_left_queue(effect.queue)
+    has_permit = bool(effect.queue.key) and not effect.queue.is_left
     has_attempts = effect.attempts < runtime.limits.max_effect_attempts
     is_incomplete = _is_incomplete(handler, job) and has_attempts
     needs_charges = handler.flow.lacks_charges(effect.charges) and not drop_reason(effect, job.now())
     if needs_charges and not has_attempts:  # It fails without running, and no limit would admit it.
         return None
-    if needs_charges and not is_incomplete and not is_left_queue(effect.queue):
+    if needs_charges and not is_incomplete and not effect.queue.is_left:
         # Each call needs a process for this, so a backlog of them must not be ahead of other tasks' calls.
-        return Rerouted(Placement(left_queue(runtime.named_queue(effect.queue), effect.name), effect.rank))
+        return Rerouted(Placement(str(effect.queue.named(runtime.default_queue).left_for(effect.name)), effect.rank))
     if is_incomplete or needs_charges:
         if has_permit:  # Giving keys must use no permit, and is not done in a batch.
-            return Rerouted(Placement(unlimited_queue(effect.queue), effect.rank))
+            return Rerouted(Placement(str(effect.queue.shared), effect.rank))
         job.gives_keys = is_incomplete
         job.gives_charges = not is_incomplete
         return None
@@ -126,10 +121,10 @@ def _check_permits(runtime: Runtime, flow: Flow, job: Job, *, has_permit: bool) 
 
 def to_limits(runtime: Runtime, flow: Flow, effect: Effect, charges: Charges = ()) -> Rerouted:
     """Return the outcome that moves a call to the stored queue in which it waits for permits."""
-    queue = flow.separate_queue(runtime.named_queue(unlimited_queue(effect.queue)), effect.name)
+    queue = flow.separate_queue(runtime.named_queue(str(effect.queue.shared)), effect.name)
     permit = cast("StoredCall", effect.call).lasting_permit
     if not flow.lacks_lasting_permit(effect.tenant_id, charges or effect.charges, permit):
-        queue = entered_queue(queue)
+        queue = str(replace(StoredQueue.parse(queue), is_entry=False))
     return Rerouted(Placement(queue, effect.rank, charges=charges))
 
 

@@ -28,7 +28,7 @@ from outbox_core.engine.model.outcomes import (
     Retried,
     Suspended,
 )
-from outbox_core.engine.model.stored_queues import broker_queue, entered_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.engine.workflows.chord_writes import ChordKept
 from outbox_core.engine.workflows.chords import check_call, failed_parts
@@ -89,7 +89,7 @@ class FollowOns:
         with (
             sharing_stream(effect, self._positions) if shares_stream else nullcontext(),
             assigned(is_too_late, not self._state.is_replacing),
-            collected(self._task.app, broker_queue(effect.queue), follows=True) as canvas,
+            collected(self._task.app, effect.queue.name, follows=True) as canvas,
         ):
             canvas.headers = headers or canvas.headers or self.headers
             yield
@@ -152,7 +152,8 @@ class FollowOns:
             raise InvalidInputError(KEY_AFTER_PERMIT)
         permit = self._run.call.lasting_permit
         is_kept = not self._run.runtime.flow(call.bot_id).lacks_lasting_permit(call.tenant_id, call.charges, permit)
-        return replace(call, queue=entered_queue(call.queue) if is_kept else call.queue, lasting_permit=permit)
+        queue = str(replace(StoredQueue.parse(call.queue), is_entry=False)) if is_kept else call.queue
+        return replace(call, queue=queue, lasting_permit=permit)
 
     def store_chunks(self, *others: Chunk) -> None:
         """Write the chunks of the captured calls, so that the worker's main process never holds them.

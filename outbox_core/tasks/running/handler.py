@@ -27,7 +27,6 @@ from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.effect import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
 from outbox_core.engine.model.flow import Placement
 from outbox_core.engine.model.outcomes import Dropped, DropReason, Failed, Rerouted
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.run.runnable import drop_reason, has_expired
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError, RetryLater, StrictModeError, TransientError
@@ -53,6 +52,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.model.stored_queues import StoredQueue
     from outbox_core.events.subscriptions import Route
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.running.worker_state import WorkerState
@@ -98,9 +98,9 @@ class Handler:
         self.keep: timedelta = task.outbox_keep or task.app.outbox.settings.task_retention
         self._worker = worker
 
-    def name_and_queue(self, queue: str) -> tuple[str, str]:
+    def name_and_queue(self, queue: StoredQueue) -> tuple[str, str]:
         """Return Celery's names for the task and for a stored queue."""
-        return self.task.name, broker_queue(queue) or self._default_queue
+        return self.task.name, queue.name or self._default_queue
 
     def check(self, kwargs: Mapping[str, Any]) -> None:
         """Raise InvalidInputError if the task does not accept these keyword arguments."""
@@ -196,7 +196,7 @@ class Handler:
         elif refusal := KeyGiver(run, self.task.app.outbox.store.workers).give():
             return Attempt(self.task, run, self._worker).fail(self._with_reprs(self.request(run)), refusal)
         run.job.result.committed = True
-        return Rerouted(Placement(run.effect.queue, run.effect.rank))
+        return Rerouted(Placement(str(run.effect.queue), run.effect.rank))
 
     def give_charges(self, run: ClaimedTask) -> Outcome:
         """Give a call the keys and costs that it lacks, instead of running it. Raises TransientError."""
@@ -376,7 +376,7 @@ class Handler:
             "properties": {**(stored.get("properties") or {}), **properties},
             "delivery_info": {
                 "exchange": "",
-                "routing_key": broker_queue(run.effect.queue) or self._default_queue,
+                "routing_key": run.effect.queue.name or self._default_queue,
                 "priority": priority,
                 "redelivered": run.effect.waiting_since is not None or run.effect.attempts > 0,
             },

@@ -10,7 +10,6 @@ from outbox_core.common.checks import checks_of
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.effect import SUSPECT_ATTEMPTS
 from outbox_core.engine.model.flow import OrderingKey
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.store.protocols import CallKeys
 from outbox_core.errors import AccessDeniedError, StrictModeError, TransientError
 from outbox_core.tasks.display import PARAMETERS
@@ -84,7 +83,7 @@ class KeyGiver:
 
     def _is_left_to_others(self, call: StoredEffect) -> bool:
         """Return whether the workers of a call's queue have a task of its name without keys, as another service may."""
-        queue = broker_queue(call.queue) or call.default_queue
+        queue = call.queue.name or call.default_queue
         having = [one for one in self._workers if one.alive and one.consumes(queue) and call.name in one.tasks]
         return bool(having) and not any(call.name in worker.keyed for worker in having)
 

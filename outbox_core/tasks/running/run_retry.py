@@ -13,7 +13,7 @@ from celery.exceptions import (
 from outbox_core.common.redaction import REDACTED, redact_arguments, redact_value
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.flow import MAX_PRIORITY
-from outbox_core.engine.model.stored_queues import is_paged, paged_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.tasks.internals import TIME_LIMITS
 from outbox_core.tasks.sending.calls import RANK
 from outbox_core.tasks.sql.uses import raise_refusal
@@ -107,8 +107,8 @@ class RunRetry:
     def keep(self, call: NewTask) -> None:
         """Keep the retry. The effect keeps its key and position."""
         log = self._steps.log
-        has_pages = is_paged(self._run.effect.queue) if log is None else log.writer.has_pages
-        queue = paged_queue(call.queue) if has_pages else call.queue
+        has_pages = self._run.effect.queue.is_paged if log is None else log.writer.has_pages
+        queue = str(replace(StoredQueue.parse(call.queue), is_paged=True)) if has_pages else call.queue
         self.call = replace(call, queue=queue, key=None, new_arguments=self._new_arguments, chunks=())
 
     def release(self) -> None:

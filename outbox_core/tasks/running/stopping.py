@@ -14,7 +14,7 @@ from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.matches import may_be_call_id
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES
 from outbox_core.engine.model.revocations import LONGEST_TRANSACTION, applies
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE
 from outbox_core.engine.run.revocations import await_commit_or_polls
 from outbox_core.engine.run.running import current_tenant, tenants_to_search
@@ -108,7 +108,7 @@ def _stopped_earlier(
     ended = _others(task_ids, revoked)
     tenants = {task.tenant_id for task in store.results.tasks(ended, tenant_id)} if ended else ()
     return [
-        Revoked(task.tenant_id, task.task_id, task.queue, claimed=False, dependents=tuple(task.dependent_tasks))
+        Revoked(task.tenant_id, task.task_id, str(task.queue), claimed=False, dependents=tuple(task.dependent_tasks))
         for tenant in tenants
         for task in store.tenant(tenant).effects.relatives(ended)
         if task.outcome in CANCELLED_OUTCOMES
@@ -145,7 +145,9 @@ def _revoke(
     for task in revoked:
         if task.replaced:  # No worker drops it.
             tenant = store.tenant(task.tenant_id)
-            result = storing_revoked(runtime.entropy, task.tenant_id, task.queue, [[task.task_id, "", ""]])
+            result = storing_revoked(
+                runtime.entropy, task.tenant_id, StoredQueue.parse(task.queue), [[task.task_id, "", ""]]
+            )
             tenant.effects.enqueue([result])
             report_unread_signals(tenant, [task.task_id])
         hint_queue(runtime.hints, task.tenant_id, task.queue)
@@ -207,7 +209,7 @@ def _revoke_matches(store: Store, runtime: Runtime, task_ids: Sequence[str], ten
     called = {task.task_id for task in store.results.tasks(call_ids, tenant_id)}
     matches = store.search.matches([call_id for call_id in call_ids if call_id not in called], tenant_id)
     cancelled = [match for match in matches if match.is_unfinished and _cancel_match(store, runtime, match)]
-    return [Revoked(match.tenant_id, match.task_id, broker_queue(match.queue), claimed=False) for match in cancelled]
+    return [Revoked(match.tenant_id, match.task_id, match.queue.name, claimed=False) for match in cancelled]
 
 
 def _cancel_match(store: Store, runtime: Runtime, match: StoredEffect) -> bool:

@@ -12,7 +12,6 @@ from outbox_core.engine.model.chunks import KEPT, LARGE, OUTLINED_ARGS
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import BACKFILL_RANK, OrderingKey
 from outbox_core.engine.model.outcomes import DELIVERED
-from outbox_core.engine.model.stored_queues import broker_queue, task_of
 from outbox_core.tasks.display import PARAMETERS, WITHOUT_CANVAS
 from outbox_core.tasks.headers import RESULTS_OF, context_headers
 
@@ -39,14 +38,14 @@ def why_not_again(effect: StoredEffect) -> str:
 
 def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
     """Return a call with the same arguments, queue, key, tags, context and origin, but no canvas, behind live work."""
-    has_own_limit = task_of(effect.queue) == effect.name
+    has_own_limit = effect.queue.task == effect.name
     origin = effect.origin
     return NewTask(
         tenant_id=effect.tenant_id,
         task_id=task_id,
         bot_id=effect.name,
         message=_message(effect),
-        queue=effect.queue if has_own_limit else broker_queue(effect.queue),
+        queue=str(effect.queue) if has_own_limit else effect.queue.name,
         default_queue=effect.default_queue,
         rank=BACKFILL_RANK,
         deadline=effect.deadline,

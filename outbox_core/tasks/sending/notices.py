@@ -15,7 +15,7 @@ from kombu.exceptions import OperationalError
 from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import redact_arguments, redact_value
 from outbox_core.common.user_code import catchable
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.tasks.internals import sent_events
 from outbox_core.tasks.sending.producer import BoundedProducer, bounded_producer
@@ -68,7 +68,7 @@ def _sent_event(task: Any, call: NewTask, args: Any, kwargs: Any) -> dict[str, A
     expires = headers.get("expires")
     if isinstance(expires, float):
         expires = (datetime.now(UTC) + timedelta(seconds=expires)).isoformat()
-    queue = broker_queue(call.queue) or task.app.conf.task_default_queue
+    queue = StoredQueue.parse(call.queue).name or task.app.conf.task_default_queue
     return {
         "uuid": call.task_id,
         "root_id": headers.get("root_id") or call.task_id,

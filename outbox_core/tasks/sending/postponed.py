@@ -7,7 +7,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.system import retry_transient
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sending.storing import enqueue_tasks
 
@@ -33,7 +32,7 @@ def own_queue(app: Any) -> str:
     attempt = current_attempt.get()
     default: str = app.conf.task_default_queue
     if attempt is not None:
-        return broker_queue(attempt.run.effect.queue) or default
+        return attempt.run.effect.queue.name or default
     consumed = app.amqp.queues.consume_from
     return default if default in consumed else next(iter(consumed), default)
 

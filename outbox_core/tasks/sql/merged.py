@@ -9,7 +9,7 @@ from outbox_core.common.ids import TASKS, join_key, split_key
 from outbox_core.engine.keys.unique import receipt_key
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.places import Place, root_key
 from outbox_core.engine.workflows.steps import plain_message
 
@@ -74,7 +74,7 @@ def copying_results(calls: Sequence[NewTask], merged: Mapping[str, str]) -> list
             task_id=f"result:{first.task_id}",
             bot_id=COPY_RESULT,
             message=plain_message(task_id, first.bot_id, first.task_id, *(call.task_id for call in others)),
-            queue=broker_queue(first.queue),
+            queue=StoredQueue.parse(first.queue).name,
             key=OrderingKey(join_key(TASKS, f"result:{task_id}"), blocks=False),
             place=Place(ordinary=[call.task_id for call in (first, *others)], later=[copies_key(task_id)]),
         )

@@ -19,7 +19,7 @@ from outbox_core.engine.model.chunks import Chunk, distinct, is_large, packed, s
 from outbox_core.engine.model.deadlines import Deadline
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
-from outbox_core.engine.model.stored_queues import broker_queue, large_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.chord_writes import ChordMember, ChordStarted, MemberAdded
 from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.steps import Signal, plain_message, require_name
@@ -174,14 +174,14 @@ def _marks(tasks: Sequence[NewTask]) -> Iterator[dict[str, Any]]:
 
 
 def _chunk_calls(tasks: Sequence[NewTask]) -> list[NewTask]:
-    queues = {chunk.chunk_id: large_queue(broker_queue(task.queue)) for task in tasks for chunk in task.chunks}
+    queues = {chunk.chunk_id: StoredQueue.parse(task.queue).name for task in tasks for chunk in task.chunks}
     return [
         NewTask(
             tenant_id=chunk.tenant_id,
             task_id=f"chunk:{split_key(chunk.chunk_id)[1]}",
             bot_id=STORE_CHUNK,
             message=plain_message(chunk.chunk_id, packed(chunk.text)),
-            queue=queues[chunk.chunk_id],
+            queue=str(StoredQueue(queues[chunk.chunk_id], is_large=True)),
         )
         for chunk in distinct(chunk for task in tasks for chunk in task.chunks)
     ]
@@ -204,7 +204,7 @@ def _holding(payload: str, tasks: Sequence[NewTask]) -> NewTask:
     fields = {"args": [0, packed(payload)], "kwargs": {}, "argsrepr": f"({describe_row(payload)})"}
     message, chunks = split(fields, first.tenant_id, ["args"])
     task_id = f"relay:{sha256(payload.encode()).hexdigest()[:32]}"
-    queue = broker_queue(first.queue)
+    queue = StoredQueue.parse(first.queue).name
     return NewTask(
         tenant_id=first.tenant_id, task_id=task_id, bot_id=RELAY, message=message, queue=queue, chunks=chunks
     )

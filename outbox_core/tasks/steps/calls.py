@@ -16,7 +16,7 @@ from celery.canvas import Signature, chord, chunks, group, maybe_signature
 from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chords import RESUME, stored_members
 from outbox_core.engine.workflows.steps import require_room, uncounted_size
@@ -103,7 +103,7 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     repeats = workflow is not None and any(failed.key == step.key for failed in workflow.set_aside)
     with (
         sharing_stream(effect, positions, repeats=repeats),
-        collected(task.app, broker_queue(effect.queue), follows=True),
+        collected(task.app, effect.queue.name, follows=True),
     ):
         result = chord(header, body, app=task.app).apply_async()
     children = tuple(dict.fromkeys(_task_ids(result.parent)))
@@ -123,7 +123,7 @@ def _group_size(signature: Any, result: Any) -> int | None:
 
 def build_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) -> tuple[StoredStep, Sequence[NewTask]]:
     """Like `start_call`, but return the calls too, instead of storing them."""
-    canvas = Canvas(task.app, broker_queue(run.effect.queue), subscribes=False)
+    canvas = Canvas(task.app, run.effect.queue.name, subscribes=False)
     with assigned(current_canvas, canvas):
         waiting = start_call(task, run, step, signature)
     return waiting, canvas.calls
@@ -277,7 +277,7 @@ def _continue_caller(
     cause = TransitionValues(why=f"its call {step.label!r} has succeeded")
     run.store.effects.rerun(transaction, [effect_id], [], cause)
     rerun = Rerun(run.store, run.entropy, transaction)
-    rerun.reopen(stored_members(caller.members), caller.queue)
+    rerun.reopen(stored_members(caller.members), StoredQueue.parse(caller.queue))
     rerun.finish()
 
 

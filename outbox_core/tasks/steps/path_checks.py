@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import Finding
 from outbox_core.common.system import retry_transient
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.paths import END, REPLACEMENT, place_of_step
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import AccessDeniedError
@@ -185,7 +184,7 @@ class PathChecks:
         if wait is None or not worker_id:
             return
         run = self._run
-        queue = broker_queue(run.effect.queue)
+        queue = run.effect.queue.name
         with suppress(AccessDeniedError):
             workers = retry_transient(run.runtime.clock, math.inf, self._task.app.outbox.store.workers.all)
             if any(one.worker_id == worker_id and one.alive and one.consumes(queue) for one in workers):

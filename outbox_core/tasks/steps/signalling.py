@@ -23,7 +23,7 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant, tenants_to_search
 from outbox_core.engine.workflows.steps import (
@@ -376,7 +376,7 @@ def _delivery(tenant_id: str, task_id: str, queue: str, signal: Signal) -> NewTa
         task_id=_delivery_prefix(task_id) + _digest(signal.signal_id),
         bot_id=DELIVER,
         message=plain_message(task_id, signal.signal_id, signal.name, signal.value),
-        queue=broker_queue(queue),
+        queue=StoredQueue.parse(queue).name,
         key=_delivery_key(task_id),
     )
 

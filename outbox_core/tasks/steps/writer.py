@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, TypeVar
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import CHUNK_CHECK, new_chunk
-from outbox_core.engine.model.stored_queues import is_paged
 from outbox_core.engine.workflows.pages import is_enough_for_page, movable_steps, ranges_with_page
 from outbox_core.engine.workflows.steps import MAX_STEP_BYTES, RevokedError, SentRecord, require_room, uncounted_size
 from outbox_core.engine.workflows.store.pages import new_page
@@ -158,7 +157,7 @@ class StepWriter:
     @property
     def has_pages(self) -> bool:
         """Whether the task has moved steps to pages, in this run or an earlier one."""
-        return is_paged(self._run.effect.queue) or any(step.pages for step in list(self._table.in_document.values()))
+        return self._run.effect.queue.is_paged or any(step.pages for step in list(self._table.in_document.values()))
 
     def _movable(self) -> dict[int, int]:
         needed = {step.key for step in self._table.workflow.set_aside}  # The late end of an abandoned call needs it.

@@ -44,8 +44,7 @@ def call_undos(self: Any, task_id: str) -> None:
         if not (run.call.workflow and run.call.workflow.steps):
             _await_called_tasks(self, run, task)
         _call_all(self, run, task, read.workflow)
-    queue = run.effect.queue
-    run.follow_ons += [check_call(run.entropy, task.tenant_id, queue, part) for part in task.undo_reports]
+    run.follow_ons += [check_call(run.entropy, task.tenant_id, run.effect.queue, part) for part in task.undo_reports]
 
 
 def _call_all(self: Any, run: ClaimedTask, task: StoredEffect, stored: Workflow) -> None:

@@ -16,7 +16,6 @@ from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.model.effect import Revoked
 from outbox_core.engine.model.hints import hint_tasks
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.store.undos import Undoing, is_undone_if_cancelled
 from outbox_core.events.transaction import retry_transaction
 
@@ -87,6 +86,6 @@ def cancel_failed(
 
 
 def _revoked(task: StoredEffect) -> Revoked:
-    queue = broker_queue(task.queue)
+    queue = task.queue.name
     dependents = tuple(task.dependent_tasks)
     return Revoked(task.tenant_id, task.task_id, queue, claimed=False, dependents=dependents, failed=True)

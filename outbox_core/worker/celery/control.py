@@ -16,7 +16,7 @@ from outbox_core.engine.limits.quotas import is_no_rate
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
 from outbox_core.operations.tasks.lookup import rows_by_id
@@ -133,14 +133,14 @@ def _read_scheduled_by_id(outbox: Outbox, queues: Sequence[str], task_ids: Seque
     now = store.maintenance.estimated_now()
     tasks = rows_by_id(store, [task.effect_id for task in store.results.tasks(task_ids)])
     waiting = [task for task in tasks if task.state in {State.PENDING, State.BLOCKED} and not task.is_revoked]
-    return [task for task in waiting if broker_queue(task.queue) in queues and (task.not_before or EPOCH) > now]
+    return [task for task in waiting if task.queue.name in queues and (task.not_before or EPOCH) > now]
 
 
 def _read_scheduled(outbox: Outbox, queues: Sequence[str]) -> Sequence[StoredEffect]:
     finder = outbox.finder
     if finder is None:
         return []
-    stored = [queue for queue in {"", *queues, *finder.queues()} if broker_queue(queue) in queues]
+    stored = [queue for queue in {"", *queues, *finder.queues()} if StoredQueue.parse(queue).name in queues]
     return sorted(finder.scheduled(stored, MAX_SCHEDULED), key=lambda task: task.not_before or EPOCH)
 
 
@@ -148,7 +148,7 @@ def _entry(consumer: Any, task: StoredEffect) -> dict[str, Any]:
     call = read_message(task.message)
     handler = consumer.app.outbox.tasks.get(task.name)
     name = handler.task.name if handler else task.name
-    queue = broker_queue(task.queue) or consumer.app.conf.task_default_queue
+    queue = task.queue.name or consumer.app.conf.task_default_queue
     priority = call.get("delivery_info", {}).get("priority", 0)
     request = {
         "id": task.task_id,

@@ -17,7 +17,6 @@ from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.effect import PROJECTION
 from outbox_core.engine.model.job import Result
 from outbox_core.engine.model.outcomes import Crashed, Dropped, DropReason
-from outbox_core.engine.model.stored_queues import broker_queue, task_of
 from outbox_core.engine.run.running import acting_for, failure_from_exception
 from outbox_core.errors import BotOverstayedError
 from outbox_core.events.launching import EventJob, bot_of
@@ -95,7 +94,7 @@ class Receiver:
         runtime = self._outbox.runtime
         effect = job.effect
         handler = cast("Handler | None", handler_of(runtime, job) if effect.call else None)
-        task = handler.task if handler else handler_task(self._tasks.app, task_of(effect.queue))
+        task = handler.task if handler else handler_task(self._tasks.app, effect.queue.task)
         fields = {
             "id": job.claim_id,
             "task": task.name,
@@ -103,7 +102,7 @@ class Receiver:
             "kwargs": {"calls": list(map(call_id, job.members))},
             "kwargsrepr": f"{{'calls': {len(job.members)}}}",
             "ignore_result": True,
-            "delivery_info": {"exchange": "", "routing_key": broker_queue(effect.queue)},
+            "delivery_info": {"exchange": "", "routing_key": effect.queue.name},
         }
         request: BatchRequest = BatchRequest.build(self._feeder, job, task, fields)
         request.on_time_limit = lambda error: Crashed(f"{type(error).__name__}: {error}")
@@ -172,7 +171,7 @@ class Receiver:
                 "subject": effect.attributes.subject,
             },
             "retries": effect.attempts,
-            "delivery_info": {"exchange": "", "routing_key": broker_queue(effect.queue)},
+            "delivery_info": {"exchange": "", "routing_key": effect.queue.name},
         }
         task = handler_task(self._tasks.app, name)
         request: EffectRequest = EffectRequest.build(self._feeder, job, task, fields)

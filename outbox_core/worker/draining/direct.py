@@ -9,7 +9,7 @@ from outbox_core.common.ids import task_key
 from outbox_core.engine.model.effect import LAUNCH
 from outbox_core.engine.model.job import Result
 from outbox_core.engine.model.states import MATERIALIZE
-from outbox_core.engine.model.stored_queues import is_separate
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.work_kind import WorkKind
 from outbox_core.engine.run.jobs import new_job
 from outbox_core.engine.settle.starting import startable_calls
@@ -93,7 +93,7 @@ class DirectLaunches:
             due = effect.kind == LAUNCH and effect.birth is MATERIALIZE and not (effect.not_before or effect.again)
             is_slowed = self._claims.is_slowed(WorkKind(effect.tenant_id, queue, effect.bot_id))
             is_known = self._runtime.bots.get(effect.bot_id) or self._runtime.tasks.get(effect.bot_id)
-            if due and is_known and queue in duties.queues and not (is_separate(queue) or is_slowed):
+            if due and is_known and queue in duties.queues and not (StoredQueue.parse(queue).key or is_slowed):
                 startable.append(effect)
         return sorted(startable, key=lambda effect: _claim_order(effect, duties))
 

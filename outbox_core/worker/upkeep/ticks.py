@@ -11,7 +11,7 @@ from outbox_core.common.limits import MAX_SHARED_TENANTS, TICK_SHARE
 from outbox_core.engine.limits.claiming.admission import is_closed
 from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.model.hints import hint_queue, hint_unblock
-from outbox_core.engine.model.stored_queues import broker_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.tasks.canvas.unreached import review_revocations
@@ -99,7 +99,7 @@ def _as_default_queue(runtime: Runtime, queues: Mapping[str, Sequence[str]]) -> 
 
 def _other_queues(runtime: Runtime, stored: Iterable[str]) -> list[str]:
     """Return the names of these stored queues, apart from this process's default queue."""
-    return sorted(set(map(broker_queue, stored)) - {"", runtime.default_queue})
+    return sorted({StoredQueue.parse(queue).name for queue in stored} - {"", runtime.default_queue})
 
 
 def _check_consumers(store: Store, runtime: Runtime) -> None:

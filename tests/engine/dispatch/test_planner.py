@@ -174,7 +174,7 @@ def test_only_consumed_queues_are_claimed_in_the_workers_order(harness, in_order
     for queue in ("other", "low", "high"):
         enqueue_tasks(harness.store, worker.runtime, [call("acme", f"{queue}{n}", queue=queue) for n in range(3)])
         worker.claimer.planner._due.add(queue, ["acme"])
-    assert "".join(effect.queue[0] for effect in worker.work()) == expected
+    assert "".join(effect.queue.name[0] for effect in worker.work()) == expected
 
 
 def test_a_call_is_one_command_and_many_tenants_share_five(counting_harness):

@@ -6,7 +6,7 @@ from outbox_core.engine.limits.controls import Override
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.model.outcomes import Delivered, settlement
-from outbox_core.engine.model.stored_queues import is_parked, parked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.events.bots import Bot
 from outbox_core.events.transaction import retry_transaction
 
@@ -63,7 +63,7 @@ class Keyed:
         return self.finish(claim) if claim else []
 
     def run_lines(self, name, wanted=1):
-        return self.run(name, wanted, queue=parked_queue(self.queue(name)))
+        return self.run(name, wanted, queue=str(StoredQueue.parse(self.queue(name)).parked))
 
     def finish(self, claim):
         now = self.harness.now()
@@ -74,7 +74,7 @@ class Keyed:
 
     def parked(self):
         rows = self.harness.raw("trigger_effects", state="pending")
-        return sorted(row["event_id"] for row in rows if is_parked(row["queue"] or ""))
+        return sorted(row["event_id"] for row in rows if StoredQueue.parse(row["queue"] or "").is_parked)
 
     def override(self, key, **values):
         override = Override(values, "ann", "a test", self.harness.now())

@@ -12,7 +12,7 @@ from outbox_core.engine.limits.charges import Charge, Key, charge_fields
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.claiming.refunds import note_freed
 from outbox_core.engine.limits.claiming.upkeep import sweep_limits
-from outbox_core.engine.model.stored_queues import left_queue, parked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import TransientError
 from tests.engine.limits.keyed import Keyed, by_key
@@ -157,7 +157,7 @@ def test_a_deploy_that_removes_or_replaces_a_limit_reaches_the_parked_calls(harn
 def test_a_call_that_lacks_its_key_gets_no_permit(hourly):
     (task_id,) = hourly.put("fetch")
     assert hourly.run("fetch") == []
-    assert hourly.harness.row(f"acme|#task|{task_id}")["queue"] == left_queue("", "fetch")
+    assert hourly.harness.row(f"acme|#task|{task_id}")["queue"] == str(StoredQueue("").left_for("fetch"))
 
 
 def test_a_call_that_lacks_its_key_is_moved_although_parking_fails(hourly, caplog):
@@ -165,7 +165,7 @@ def test_a_call_that_lacks_its_key_is_moved_although_parking_fails(hourly, caplo
     (task_id,) = hourly.put("fetch")
     failure = Fault("lines.change", When.BEFORE, TransientError)
     assert hourly.claim("fetch", store=FaultyStore(hourly.store, failure)) is None
-    assert hourly.harness.row(f"acme|#task|{task_id}")["queue"] == left_queue("", "fetch")
+    assert hourly.harness.row(f"acme|#task|{task_id}")["queue"] == str(StoredQueue("").left_for("fetch"))
     assert "could not be parked" in caplog.text
 
 
@@ -208,7 +208,9 @@ def test_the_sweep_notices_a_change_that_has_woken_no_line(hourly):
 def test_the_sweep_frees_a_parked_call_that_an_earlier_release_has_revoked(hourly):
     (task_id,) = hourly.put("fetch", hosts="busy")
     hourly.run("fetch")
-    hourly.harness.change("trigger_effects", f"acme|#task|{task_id}", queue=parked_queue("celery"), revoked=True)
+    hourly.harness.change(
+        "trigger_effects", f"acme|#task|{task_id}", queue=str(StoredQueue("celery").parked), revoked=True
+    )
     sweep(hourly)
     assert hourly.harness.row(f"acme|#task|{task_id}")["queue"] == "celery"
 

@@ -12,7 +12,7 @@ from pymongo import MongoClient
 from outbox_core import InvalidInputError, RetryLater, install
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.chunks import Chunk
-from outbox_core.engine.model.stored_queues import broker_queue, large_queue, limited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.operations.masking import for_display
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.store import MemoryStore
@@ -80,7 +80,7 @@ def test_a_listing_shows_the_small_arguments_and_the_queue(flows):
 
 def test_an_earlier_release_neither_consumes_the_queue_nor_finds_arguments(flows):
     row = flows.row(flows.value.delay(BIG))
-    assert (row["queue"].partition("#limit:")[0], broker_queue(row["queue"])) == ("celery#large:", "celery")
+    assert (row["queue"].partition("#limit:")[0], StoredQueue.parse(row["queue"]).name) == ("celery#large:", "celery")
     assert "args" not in json.loads(row["message"])
 
 
@@ -149,14 +149,14 @@ def test_an_earlier_release_gets_no_part_in_ending_a_chord_with_a_large_body(flo
     flows.work()
     (end,) = flows.app.outbox.find_tasks(name="outbox.chord_end")
     rows = [flows.row(flows.app.AsyncResult(task_id)) for task_id in (end.task_id, "revoked")]
-    assert (result.state, [row["queue"] for row in rows]) == ("FAILURE", [large_queue("celery")] * 2)
+    assert (result.state, [row["queue"] for row in rows]) == ("FAILURE", [str(StoredQueue("celery").large)] * 2)
 
 
 def test_a_successful_chord_with_a_large_body_also_ends_in_the_queue_for_large_calls(flows):
     chord([flows.value.si(1), flows.value.si(2)], flows.value.si(BIG)).delay()
     flows.work()
     (end,) = flows.app.outbox.find_tasks(name="outbox.chord_end")
-    assert flows.row(flows.app.AsyncResult(end.task_id))["queue"] == large_queue("celery")
+    assert flows.row(flows.app.AsyncResult(end.task_id))["queue"] == str(StoredQueue("celery").large)
 
 
 def test_a_caller_gets_a_large_result_in_each_of_its_runs(timed, kit):
@@ -220,7 +220,7 @@ def test_limits_and_ordering_apply(flows):
     outbox = flows.app.outbox
     for _ in range(3):
         flows.work()
-        outbox.run_slice("default", queue=limited_queue("", "post"))
+        outbox.run_slice("default", queue=str(StoredQueue("", key="post")))
     assert (flows.ran("value"), outbox.store.maintenance.due_queues()) == ([BIG, "small", BIG + "!"], {})
 
 

@@ -11,6 +11,7 @@ import outbox_core
 from outbox_core.engine.model.effect import NewTask, Origin
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_entries import HistoryEntry, SignalEntry, StepEntry
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.store.effects_codec import task_document
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -46,8 +47,9 @@ def test_a_damaged_field_is_read_with_its_declared_type(reader, value):
 def test_fields_that_were_not_read_are_empty():
     stored = StoredEffect({"_id": "acme|#task|t1"})
     filled = {name for name in properties(StoredEffect) if getattr(stored, name)}
-    assert filled == {"stored_id", "effect_id", "call_key", "first_call", "named"}
+    assert filled == {"stored_id", "effect_id", "call_key", "first_call", "named", "queue"}
     assert not any(stored.named)
+    assert stored.queue == StoredQueue()
     assert (stored.call_key, stored.first_call) == ("|#task|", ("", 0))  # Both are composed of empty fields.
 
 

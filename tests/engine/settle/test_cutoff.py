@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.loop import IDLE, Loop
 from outbox_core.engine.settle.cutoff import Cutoff
 from outbox_core.errors import ConfigurationError
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.promise("F01", "F03")
 
 def start(worker, **fields):
     job = worker.start()
-    job.effect = replace(job.effect, **fields)
+    job.effect = replace(job.effect, **fields | {"queue": StoredQueue.parse(fields.get("queue", ""))})
     worker.harness.change("trigger_effects", job.effect.effect_id, **fields)
     return job
 

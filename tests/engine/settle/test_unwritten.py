@@ -11,6 +11,7 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.job import Result
 from outbox_core.engine.model.outcomes import Delivered, Failed, Retried
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.work_kind import WorkKind
 from outbox_core.engine.run.jobs import new_job
 from outbox_core.engine.settle import unwritten
@@ -117,7 +118,7 @@ def test_each_large_part_of_an_outcome_counts_towards_the_bound_of_its_group(twi
             "result": Result(Delivered(result=LARGE)),
             "retry": Result(Retried(call(task_id, message=LARGE), Failed("again"))),
             "follow-on": Result(Delivered(), [call(f"after-{task_id}", message=LARGE)]),
-            "chord member": Result(Delivered(), [check_call(twin.entropy, ACME, "", member)]),
+            "chord member": Result(Delivered(), [check_call(twin.entropy, ACME, StoredQueue(), member)]),
         }[part]
 
     worker = Worker(twin)

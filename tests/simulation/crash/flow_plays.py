@@ -9,7 +9,7 @@ from outbox_core import DurableTask, Limit, Outbox
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.limiters import Unused
 from outbox_core.engine.model.flow import Flow
-from outbox_core.engine.model.stored_queues import limited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.events.schedules import Schedule
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.tasks.running.app_tasks import AppTasks
@@ -126,7 +126,7 @@ def _store_limited(scene):
 
 def _free_permit(scene, actor):
     """Claim a call with a permit, and free that as a worker does when it leaves the call to others."""
-    admission = Admission(actor.faulty, actor.runtime, limited_queue("celery", "alone"))
+    admission = Admission(actor.faulty, actor.runtime, str(StoredQueue("celery", key="alone")))
     if claim := admission.claim([scene.tenant], 1).claim:
         effect_ids = [effect.effect_id for effect in claim.effects]
         unused = Unused(_alone.name, claim.claim_id, effect_ids, 0, scene.harness.now())

@@ -13,7 +13,7 @@ from outbox_core import DurableTask, Limit, Outbox
 from outbox_core.engine.limits.charges import Key
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.claiming.upkeep import sweep_limits
-from outbox_core.engine.model.stored_queues import parked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.wiring import ProcessResources
@@ -82,7 +82,7 @@ def _run(scene, actor):
 
 
 def _read_lines(scene, actor, task):
-    Admission(actor.faulty, actor.runtime, parked_queue(_queue(task))).claim([scene.tenant], 1)
+    Admission(actor.faulty, actor.runtime, str(StoredQueue.parse(_queue(task)).parked)).claim([scene.tenant], 1)
 
 
 def _recover(scene, actor):
@@ -157,7 +157,7 @@ def _unpark_and_wake(scene, actor):
     key = _export.outbox_flow.quotas(_export.name)[0].limiter_key(scene.tenant)
     actor.store.effects.hold_limiter(key, timedelta(minutes=30), "a task")
     _run(scene, actor)
-    Admission(actor.faulty, actor.runtime, parked_queue(_queue(_export))).time_to_start(scene.tenant)
+    Admission(actor.faulty, actor.runtime, str(StoredQueue.parse(_queue(_export)).parked)).time_to_start(scene.tenant)
     actor.faulty.limiters.mark_divided([key])
     actor.faulty.lines.unpark(_queue(_export))
 

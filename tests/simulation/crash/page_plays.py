@@ -9,7 +9,7 @@ from unittest.mock import patch
 from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import is_paged, paged_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.store.pages import is_page
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.data import DataChanger, Retention
@@ -95,7 +95,7 @@ def loops_over_changed_items(self):
 
 
 def _run_paged(scene, actor):
-    shared_claims(scene, actor, queue=paged_queue(""))
+    shared_claims(scene, actor, queue=str(StoredQueue("", is_paged=True)))
 
 
 def _recover(scene, actor):
@@ -151,7 +151,7 @@ def _require_sound_pages(scene):
     row = _row(scene)
     if not _listed_pages(row) <= _stored_pages(scene) <= set(row.get("chunks", ())):
         scene.task_runs.append(("broken", "a page is missing, or an erasure would not find it"))
-    if _listed_pages(row) and row["state"] != "done" and not is_paged(row.get("queue") or ""):
+    if _listed_pages(row) and row["state"] != "done" and not StoredQueue.parse(row.get("queue") or "").is_paged:
         scene.task_runs.append(("broken", "release 0.7.0 could claim a task that has pages"))
 
 

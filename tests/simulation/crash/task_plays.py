@@ -12,7 +12,7 @@ from outbox_core.boards.model import Card
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.flow import NO_FLOW
 from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
-from outbox_core.engine.model.stored_queues import large_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.running import acting_for, assigned
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.workflows.chords import CHECK, END
@@ -182,7 +182,7 @@ def _enqueue_large_and_run(scene, actor):
 
 
 def _run_large(_scene, actor):
-    run_slice(actor.store, actor.runtime, large_queue(""))
+    run_slice(actor.store, actor.runtime, str(StoredQueue("").large))
 
 
 def _withdraw_revocation(scene, actor):

@@ -22,7 +22,7 @@ from outbox_core.engine.model.leases import Held
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import limited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.store.protocols import CallKeys, Settled
 from outbox_core.engine.workflows.chord_writes import ChordEnded, ChordStarted
@@ -304,7 +304,7 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, v: _raises(
             InvariantError,
             lambda: acme.effects.write_chords(
-                [check_call(v.harness.entropy, "other", "", ChordEnded("theirs", True, timedelta(0)))], None
+                [check_call(v.harness.entropy, "other", StoredQueue(), ChordEnded("theirs", True, timedelta(0)))], None
             ),
         ),
         True,
@@ -808,7 +808,7 @@ def test_retention_reads_no_arguments_or_results_across_tenants(harness):
 
 def test_releasing_deliveries_moves_only_those_of_its_tenant_and_subscription(harness):
     materialize(harness.acme, 1, now=harness.now())
-    queue = limited_queue("hooks", endpoint_key("former"))
+    queue = str(StoredQueue("hooks", key=endpoint_key("former")))
     harness.change("trigger_effects", "acme|e1|sub", queue=queue)
     harness.store.tenant("other").subscriptions.release_deliveries("sub")
     harness.acme.subscriptions.release_deliveries("another")

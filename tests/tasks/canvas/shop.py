@@ -3,7 +3,7 @@
 from celery import Celery, Task
 from celery.app.trace import build_tracer
 
-from outbox_core.engine.model.stored_queues import large_queue, paged_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from tests.tasks.deployment import published
 
 OPERATOR = {"by": "ann", "why": "test"}
@@ -46,7 +46,7 @@ class Shop:
 
     def _run_slices(self, tenant):
         outbox = self.app.outbox
-        marks = (large_queue("celery"), paged_queue("celery"))
+        marks = (str(StoredQueue("celery").large), str(StoredQueue("celery", is_paged=True)))
         marked = [queue for queue in outbox.store.maintenance.due_queues() if queue.startswith(marks)]
         return sum(outbox.run_slice(tenant, queue=queue).claimed for queue in ("", *marked))
 

@@ -33,7 +33,7 @@ from outbox_core.engine.model.effect import DueEffect, MergedCalls
 from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.model.states import RELAY_STAGED, State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.model.stored_queues import unlimited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
@@ -254,7 +254,7 @@ def _was_revoked(document: Document) -> bool:
 
 def _plan_revoked_task(plan: _Plan, document: Document) -> None:
     """Plan to turn a staged call into a revoked task without a unique key, which a worker drops at once."""
-    queue = unlimited_queue(stored_text(document, "queue"))
+    queue = str(StoredQueue.parse(stored_text(document, "queue")).shared)
     update = [] if _has_own_key(document) else unstage_update()
     unmerged_fields = {"$set": {"unique_key": "$$REMOVE", "merge": "$$REMOVE"}}
     own = {"_id": document["_id"], "tenant_id": document["tenant_id"]}

@@ -19,7 +19,7 @@ from outbox_core.engine.model.causes import SOURCE
 from outbox_core.engine.model.chunks import chunk_ids, is_large
 from outbox_core.engine.model.flow import BACKFILL_POSITIONS, BACKFILL_RANK
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import is_separate, large_queue, unparked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -66,8 +66,8 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
     """
     fields = _changed_fields(waiting, call, unique, now)
     queue = fields.get("queue") or waiting.get("queue") or ""
-    if is_separate(queue) and not _ORDER_IN_LINE.isdisjoint(fields):
-        fields |= {"queue": unparked_queue(queue), LINE: _REMOVED}
+    if StoredQueue.parse(queue).key and not _ORDER_IN_LINE.isdisjoint(fields):
+        fields |= {"queue": str(StoredQueue.parse(queue).unparked), LINE: _REMOVED}
     return fields
 
 
@@ -141,7 +141,7 @@ def _fields_of_arguments(waiting: Mapping[str, Any], call: NewTask, *, is_shared
         fields |= call.place.fields()
     if is_large(call.message):
         fields["chunks"] = chunk_ids(call.message)
-        fields["queue"] = large_queue(waiting.get("queue") or "")
+        fields["queue"] = str(StoredQueue.parse(waiting.get("queue") or "").large)
     return fields
 
 

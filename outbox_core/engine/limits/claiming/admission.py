@@ -32,7 +32,7 @@ from outbox_core.engine.limits.claiming.reading import Reading
 from outbox_core.engine.limits.claiming.rules import ClaimScope, Rules, queue_quotas
 from outbox_core.engine.limits.survey import SPARES, Source, SurveyRequest
 from outbox_core.engine.limits.turns import LimiterRef
-from outbox_core.engine.model.stored_queues import is_parked
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PauseKind
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class Admission:
         self._rules = rules = Rules(runtime, queue)
         self._source = Source(rules.queue, runtime.default_queue)
         self._batch = rules.flow.batch
-        self._has_due_line = is_parked(queue)
+        self._has_due_line = StoredQueue.parse(queue).is_parked
         """Whether the claim was planned because a line is due, whatever its scope."""
         self.scope = rules.scope
         self.queue = rules.planned_queue
@@ -92,7 +92,7 @@ class Admission:
     @classmethod
     def of(cls, store: EngineStore, runtime: EngineRuntime, queue: str) -> Self | None:
         """Return an admission for a stored queue, or None if no limit currently applies to it."""
-        limited = runtime.limits.tenant_slots or queue_quotas(runtime, queue) or is_parked(queue)
+        limited = runtime.limits.tenant_slots or queue_quotas(runtime, queue) or StoredQueue.parse(queue).is_parked
         return cls(store, runtime, queue) if limited else None
 
     def read_controls(self) -> None:

@@ -16,7 +16,7 @@ from outbox_core.engine.limits.permits import Permits
 from outbox_core.engine.limits.tickets import new_tickets, reserved_turns
 from outbox_core.engine.model.effect import Reservation
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.stored_queues import left_queue, task_of
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import TransientError
 from outbox_core.telemetry.meters import LASTING_FAILURE_S, Alarm
 
@@ -290,7 +290,7 @@ class ClaimAttempt:
         if not lacking:
             return
         queue = self._rules.queue
-        left = left_queue(queue, task_of(queue))
+        left = str(StoredQueue.parse(queue).left_for(StoredQueue.parse(queue).task))
         self._store.limiters.exempt(queue, lacking, left, self._runtime.default_queue)
         for tenant_id in dict.fromkeys(row["tenant_id"] for row in lacking.values()):
             hint_queue(self._runtime.hints, tenant_id, left)

@@ -12,7 +12,7 @@ from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.limits.controls import UNCERTAIN_WAIT_S
 from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.limits.quotas import BURST_S
-from outbox_core.engine.model.stored_queues import parked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -67,7 +67,7 @@ def waits_of(
     lines_s = _shortest((wake_at - reading.now).total_seconds() for wake_at in wake_times)
     waits = []
     if lines_s and not is_for_all:
-        waits.append(Wait(parked_queue(rules.queue), ANY_TENANT, lines_s))
+        waits.append(Wait(str(StoredQueue.parse(rules.queue).parked), ANY_TENANT, lines_s))
     for tenant_id in tenant_ids:
         common = (_wait_for(limit, filling_s) for limit in reading.common_to(tenant_id))
         common_s, is_reserved = max(common, key=itemgetter(0), default=(0.0, False))

@@ -13,7 +13,7 @@ from outbox_core.engine.limits.quotas import HoldOnly, limit_of
 from outbox_core.engine.limits.survey import Source
 from outbox_core.engine.model.hints import hint_permit, hint_queue
 from outbox_core.engine.model.outcomes import DropReason
-from outbox_core.engine.model.stored_queues import broker_queue, is_left_queue, parked_queue, unlimited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.runnable import drop_reason, is_stored_call_expired
 from outbox_core.errors import TransientError
 
@@ -35,11 +35,11 @@ _PAGES = (20, 200, 200, 200, 200, 200)
 
 def note_freed(runtime: EngineRuntime, effect: Effect) -> None:
     """Have the next claim read the lines of the limiters whose permits an effect has freed, and announce that claim."""
-    rules = Rules(runtime, effect.queue)
+    rules = Rules(runtime, str(effect.queue))
     if rules.may_park:
         refs = rules.refs(effect.tenant_id, effect.charges)
         runtime.backlogs[rules.queue].freed.extend(ref for ref in refs if ref.quota.is_divided)
-    hint_permit(runtime.hints, effect.tenant_id, effect.queue)
+    hint_permit(runtime.hints, effect.tenant_id, str(effect.queue))
 
 
 def announce_finished(effects: EffectWriter, hints: Hints, tenant_id: str, permits: Collection[LastingPermit]) -> None:
@@ -49,7 +49,7 @@ def announce_finished(effects: EffectWriter, hints: Hints, tenant_id: str, permi
         with suppress(TransientError):
             effects.wake_lines(sorted({permit.limiter for permit in divided}))
     for queue in {permit.queue for permit in divided}:
-        hint_queue(hints, ANY_TENANT, parked_queue(queue))
+        hint_queue(hints, ANY_TENANT, str(StoredQueue.parse(queue).parked))
     for queue in {permit.queue for permit in permits}:
         hint_permit(hints, tenant_id, queue)
 
@@ -79,7 +79,7 @@ def _refund_claim(store: EngineStore, runtime: EngineRuntime, jobs: Sequence[Job
     for key in refunded:
         runtime.controls.note_wait(key, first.claimed_at, 0.0)
     note_freed(runtime, effect)
-    hint_queue(runtime.hints, effect.tenant_id, effect.queue)  # The next claim need not wait for the rate.
+    hint_queue(runtime.hints, effect.tenant_id, str(effect.queue))  # The next claim need not wait for the rate.
     if any(map(_has_expired, jobs)):
         _exempt_expired(store, runtime, effect.queue, effect.tenant_id)
 
@@ -89,7 +89,7 @@ def unused_by(runtime: EngineRuntime, job: Job, since: datetime, *, ends_permits
     effect = job.effect
     effect_ids = [effect.effect_id] if ends_permits else []
     unused = []
-    for ref in Rules(runtime, effect.queue).refs(effect.tenant_id, effect.charges):
+    for ref in Rules(runtime, str(effect.queue)).refs(effect.tenant_id, effect.charges):
         quota = runtime.controls.stored.applied(ref.quota)
         may_have_rate = quota.rate or (quota.is_divided and quota.limits)  # A tenant's override is not known here.
         cost = cost_of([effect.charges], quota.key) if may_have_rate and quota.key != TENANT_LIMIT else 0.0
@@ -101,22 +101,23 @@ def unused_by(runtime: EngineRuntime, job: Job, since: datetime, *, ends_permits
 def _was_left(job: Job) -> bool:
     """Return whether the job's outcome moves it to the stored queue of the workers that have its task."""
     placement = job.settlement and job.settlement.placement
-    return bool(placement and is_left_queue(placement.queue)) and not is_left_queue(job.effect.queue)
+    return bool(placement and StoredQueue.parse(placement.queue).is_left) and not job.effect.queue.is_left
 
 
 def _has_expired(job: Job) -> bool:
     return job.effect.call is not None and drop_reason(job.effect, job.now()) is DropReason.EXPIRED
 
 
-def _exempt_expired(store: EngineStore, runtime: EngineRuntime, queue: str, tenant_id: str) -> None:
+def _exempt_expired(store: EngineStore, runtime: EngineRuntime, queue: StoredQueue, tenant_id: str) -> None:
     """Move expired calls out of the limit's queue, as a revocation does. Ordinary claims then drop them in batches."""
     effects = store.tenant(tenant_id).effects
     now = store.maintenance.estimated_now()
+    source = Source(str(queue))
     for size in _PAGES:
-        waiting = effects.stored(row["_id"] for row in store.surveys.waiting(Source(queue), [tenant_id], size, now))
+        waiting = effects.stored(row["_id"] for row in store.surveys.waiting(source, [tenant_id], size, now))
         expired = [effect_id for effect_id, row in waiting.items() if is_stored_call_expired(row, now)]
         if expired:
-            store.limiters.exempt(queue, expired, unlimited_queue(queue))
-            hint_queue(runtime.hints, tenant_id, broker_queue(queue))
+            store.limiters.exempt(str(queue), expired, str(queue.shared))
+            hint_queue(runtime.hints, tenant_id, queue.name)
         if 2 * len(expired) <= size:
             return

@@ -10,14 +10,7 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.limits.limiters import TENANT_LIMIT
 from outbox_core.engine.limits.quotas import HoldOnly, Quota
 from outbox_core.engine.limits.turns import LimiterRef
-from outbox_core.engine.model.stored_queues import (
-    is_entry,
-    is_parked,
-    limiter_key,
-    parked_queue,
-    task_of,
-    unparked_queue,
-)
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.runtime import unlimited_quota
 
 if TYPE_CHECKING:
@@ -37,14 +30,14 @@ def _slots(count: int) -> Quota:
 
 def queue_quotas(runtime: EngineRuntime, queue: str) -> list[Quota]:
     """Return the limits of a stored queue's task or bot that its calls wait for."""
-    return awaited_in(queue, runtime.quotas(limiter_key(queue)))
+    return awaited_in(queue, runtime.quotas(StoredQueue.parse(queue).key))
 
 
 def awaited_in(queue: str, quotas: Iterable[Quota]) -> list[Quota]:
     """Reduce a lasting limit to its holds, unless this is an entry queue. Calls in other queues have its permits."""
     return [
         HoldOnly(one.key, per_tenant=one.per_tenant, per_key=one.per_key)
-        if one.is_lasting and not is_entry(queue)
+        if one.is_lasting and not StoredQueue.parse(queue).is_entry
         else one
         for one in quotas
     ]
@@ -66,10 +59,11 @@ class Rules:
 
     def __init__(self, runtime: EngineRuntime, queue: str) -> None:
         self._controls = runtime.controls
-        self.queue = runtime.named_queue(unparked_queue(queue))
+        parsed = StoredQueue.parse(queue).named(runtime.default_queue)
+        self.queue = str(parsed.unparked)
         """The full name of the stored queue, in its form that is not parked."""
-        self.flow = runtime.flow(task_of(queue))
-        quotas = queue_quotas(runtime, queue) or ([unlimited_quota(limiter_key(queue))] if is_parked(queue) else [])
+        self.flow = runtime.flow(parsed.task)
+        quotas = queue_quotas(runtime, queue) or ([unlimited_quota(parsed.key)] if parsed.is_parked else [])
         self.own = sorted(
             quotas,
             key=lambda one: (not one.is_lasting, isinstance(one, HoldOnly), one.per_key, one.per_tenant, one.key),
@@ -84,8 +78,8 @@ class Rules:
         if any(not quota.per_tenant for quota in self.own):
             self.scope = ClaimScope.ALL_TENANTS
         else:
-            self.scope = ClaimScope.DUE_LINES if is_parked(queue) else ClaimScope.GIVEN_TENANTS
-        self.planned_queue = parked_queue(self.queue) if self.scope is ClaimScope.DUE_LINES else self.queue
+            self.scope = ClaimScope.DUE_LINES if parsed.is_parked else ClaimScope.GIVEN_TENANTS
+        self.planned_queue = str(parsed.parked) if self.scope is ClaimScope.DUE_LINES else self.queue
         """The stored queue for which the next claim of this scope is planned."""
 
     @property

@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits.store.idle_mongo import IDLE_PAGE
-from outbox_core.engine.model.stored_queues import is_parked, is_separate, unparked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import AccessDeniedError
 
 if TYPE_CHECKING:
@@ -20,8 +20,9 @@ _log = logging.getLogger("outbox.dispatcher")
 
 def sweep_limits(store: EngineStore, runtime: EngineRuntime, queues: Iterable[str]) -> None:
     """Work for about SLICE_TIME. `queues` are the stored queues with due effects. May raise TransientError."""
-    for queue in filter(is_parked, queues):
-        _free_stranded(store, runtime, unparked_queue(queue))
+    for queue in map(StoredQueue.parse, queues):
+        if queue.is_parked:
+            _free_stranded(store, runtime, str(queue.unparked))
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     try:
         while store.limiters.delete_idle() >= IDLE_PAGE and runtime.clock.monotonic() < deadline:
@@ -34,7 +35,7 @@ def sweep_limits(store: EngineStore, runtime: EngineRuntime, queues: Iterable[st
 
 def _free_stranded(store: EngineStore, runtime: EngineRuntime, queue: str) -> None:
     """Free the parked calls that no line would wake, as after a restore or a change by release 0.6.0."""
-    if not is_separate(queue):  # Release 0.6.0 has revoked them, and removed only the end of their queue's name.
+    if not StoredQueue.parse(queue).key:  # Release 0.6.0 has revoked them, and removed only their queue's key.
         store.lines.unpark(queue)
         return
     store.lines.wake_oldest(queue)

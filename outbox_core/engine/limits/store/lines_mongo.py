@@ -15,7 +15,7 @@ from outbox_core.engine.limits.lines import LINE, RECHECKED_AFTER, Line, line_id
 from outbox_core.engine.limits.store.limiters_codec import IDLE_AT, LIMITERS
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import parked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
@@ -102,14 +102,15 @@ class MongoLines:
         writes = []
         for key, line in calls.items():
             ids = [row["_id"] for row in line if row["_id"] not in locked]
-            update = {"$set": {"queue": parked_queue(queue), LINE: key}}
+            update = {"$set": {"queue": str(StoredQueue.parse(queue).parked), LINE: key}}
             writes.append(UpdateMany({"_id": {"$in": ids}, **query, **unchanged_charges(line)}, update, hint=BY_ID))
         with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
             self._effects.bulk_write(writes)
 
     def unpark(self, queue: str, limiter_key: str = "", tenant_ids: Collection[str] | None = None) -> int:
         tenants = _ANY_TENANT if tenant_ids is None else {"$in": list(tenant_ids)}
-        query: dict[str, Any] = {"queue": parked_queue(queue), "tenant_id": tenants, "state": State.PENDING.value}
+        parked = str(StoredQueue.parse(queue).parked)
+        query: dict[str, Any] = {"queue": parked, "tenant_id": tenants, "state": State.PENDING.value}
         if limiter_key:
             query[LINE] = {"$exists": True, "$eq": limiter_key}
         size = _UNPARKED_PER_WRITE
@@ -142,7 +143,7 @@ class MongoLines:
             return decode_wake_times(list(self._lines.aggregate(FIRST_LINES)))
 
     def missing(self, queue: str, after: str) -> tuple[Sequence[str], str]:
-        query = {"queue": parked_queue(queue), **IS_PARKED, LINE: {"$exists": True, "$gt": after}}
+        query = {"queue": str(StoredQueue.parse(queue).parked), **IS_PARKED, LINE: {"$exists": True, "$gt": after}}
         size = _CHECKED_LINES
         with translated():
             found = list(self._effects.find(query, [LINE], sort=[(LINE, 1)], limit=size, batch_size=size))

@@ -18,7 +18,7 @@ from outbox_core.engine.limits.survey import MAX_DUE_LINES, Survey
 from outbox_core.engine.model.chunks import CHUNK_CHARS
 from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import is_entry, parked_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
@@ -120,7 +120,7 @@ class MongoSurveys:
             outdated = {"of_queue": queue, "rules": {"$ne": request.rules}}
             stages.append(_from_limiters([{"$match": outdated}, {"$sort": {"rules": 1}}, {"$limit": MAX_DUE_LINES}]))
         first = [
-            {"$match": {"queue": parked_queue(queue), **IS_PARKED}},
+            {"$match": {"queue": str(StoredQueue.parse(queue).parked), **IS_PARKED}},
             {"$sort": dict(CLAIM_ORDER)},
             {"$limit": request.per_line + 1},
             {"$project": {**_CHOICE_FIELDS, LINE: 1}},
@@ -246,7 +246,7 @@ def _with_permitted(source: Source, ids: Sequence[str], tenants: object) -> Stag
     Lasting permits are left out unless the queue's calls wait for them.
     """
     stages: Stages = [{"$match": {"_id": {"$in": list(ids)}}}]
-    if not is_entry(source.queue) and (lasting := [one for one in ids if LASTING in one]):
+    if not StoredQueue.parse(source.queue).is_entry and (lasting := [one for one in ids if LASTING in one]):
         stages.append({"$set": {"permits": {"$cond": [{"$in": ["$_id", {"$literal": lasting}]}, [], "$permits"]}}})
     join = {"from": EFFECTS, "localField": "permits.effect_id", "foreignField": "_id", "as": "permitted"}
     effects = [{"$match": {"tenant_id": tenants}}, {"$project": PERMITTED_FIELDS}]

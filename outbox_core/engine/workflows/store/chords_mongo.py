@@ -11,6 +11,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.effect import id_taken
 from outbox_core.engine.model.outcomes import DELIVERED, TransitionValues
 from outbox_core.engine.model.states import CHECKED, State
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
@@ -96,7 +97,7 @@ class Chords(EffectCollections):
                 continue
             members = [member for member in task.members if member not in stored_members(stored.get("members"))]
             reason = id_taken(task.task_id)
-            parts += failed_parts(self._entropy, task.tenant_id, task.queue, members, reason)
+            parts += failed_parts(self._entropy, task.tenant_id, StoredQueue.parse(task.queue), members, reason)
             if task.follows and stored.get("state") == State.FAILED:
                 parts.append(task.failing_canvas(self._entropy.token(), stored_text(stored, "last_error")))
             elif task.follows and not task.revoked and (members or not task.members):

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.outcomes import TransitionValues
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_queues import StoredQueue
     from outbox_core.engine.store.handles import EngineTenant
     from outbox_core.engine.workflows.chord_writes import ChordMember
 
@@ -38,7 +39,7 @@ class Rerun:
         self._transaction = transaction
         self._head = cache(store.effects.chord_head)
         self._waiting: dict[str, set[str]] = defaultdict(set)
-        self._queues: dict[str, str] = {}
+        self._queues: dict[str, StoredQueue] = {}
         self._seen: set[str] = set()
         self.queues: set[str] = set()
         """The stored queues of the tasks that were made due."""
@@ -49,7 +50,7 @@ class Rerun:
         self.found_remaining = False
         """Whether `restart` has found a task that has not succeeded."""
 
-    def reopen(self, members: Iterable[ChordMember], queue: str) -> None:
+    def reopen(self, members: Iterable[ChordMember], queue: StoredQueue) -> None:
         """Make chords wait for these members again, and make their enclosing chords wait for their bodies."""
         for chord_id, task_id in members:
             head = self._head(chord_id)
@@ -59,7 +60,7 @@ class Rerun:
             self._queues.setdefault(chord_id, queue)
             self.reopen(head.outer, queue)
 
-    def restart(self, chord_id: str, task_ids: Iterable[str], queue: str, cause: TransitionValues) -> None:
+    def restart(self, chord_id: str, task_ids: Iterable[str], queue: StoredQueue, cause: TransitionValues) -> None:
         """Rerun the unsuccessful tasks of a `step.call`, and make its chord end again after them.
 
         Only an operator's retry includes the tasks that were revoked or cancelled.
@@ -87,7 +88,7 @@ class Rerun:
         self._store.effects.rerun(self._transaction, _ids(failed), _ids(replaced), cause)
         self.restarted += failed
         for task in failed:
-            self.queues.add(task.queue)
+            self.queues.add(str(task.queue))
             self.reopen(task.members, queue)
             if task.state == State.DONE:
                 self._restart_calls(task, queue, cause)
@@ -95,7 +96,7 @@ class Rerun:
             replacements = [task_id for task in replaced for task_id in task.replaced_by]
             self.restart(chord_id, replacements, queue, cause)
 
-    def _restart_calls(self, task: StoredEffect, queue: str, cause: TransitionValues) -> None:
+    def _restart_calls(self, task: StoredEffect, queue: StoredQueue, cause: TransitionValues) -> None:
         """Restart the calls that a stopped task was waiting for, because they were revoked with it."""
         for call in task.waiting_calls:
             if call.chord_id and self._head(call.chord_id):

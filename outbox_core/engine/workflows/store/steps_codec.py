@@ -12,7 +12,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.chunks import chunk_ids
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import large_queue, paged_queue, unlimited_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.decoding import with_chunks
 from outbox_core.engine.workflows.paths import read_open_wait
 from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Workflow, wait_target
@@ -96,11 +96,11 @@ def failed_steps_fields(failed: FailedSteps) -> dict[str, Any]:
     return fields | _range_fields(failed.pages)
 
 
-def page_update(moved: Iterable[int], ranges: Ranges, queue: str) -> list[dict[str, Any]]:
+def page_update(moved: Iterable[int], ranges: Ranges, queue: StoredQueue) -> list[dict[str, Any]]:
     """Return the update that replaces steps by their ranges in a page, and marks the task's queue."""
     fields: dict[str, Any] = {f"steps.{position}": "$$REMOVE" for position in moved}
-    revoked_queue = {"$literal": paged_queue(unlimited_queue(queue))}
-    fields["queue"] = {"$cond": ["$revoked", revoked_queue, {"$literal": paged_queue(queue)}]}
+    revoked_queue = {"$literal": str(replace(queue.shared, is_paged=True))}
+    fields["queue"] = {"$cond": ["$revoked", revoked_queue, {"$literal": str(replace(queue, is_paged=True))}]}
     return [{"$set": fields | _range_fields(ranges) | {PAGED_FIELD: PAGED}}]
 
 
@@ -147,7 +147,7 @@ def delivery_update(
         entry = {f"steps.{position}": {"$literal": step_document(item)}}
         target = wait_target(item.kind, item.name)
         if ids := chunk_ids(item.value):
-            queue = large_queue(queue)
+            queue = str(StoredQueue.parse(queue).large)
             large = {"queue": {"$literal": queue}, "chunks": with_chunks(ids)}
     waits = {"$eq": ["$waits_for", {"$literal": target}]}
     fields = {

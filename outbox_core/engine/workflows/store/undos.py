@@ -24,7 +24,6 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import BULK_UNDO_RANK, OrderingKey
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, DISCARDED, RAISED
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored_queues import broker_queue
 from outbox_core.engine.workflows.chord_writes import Part
 from outbox_core.engine.workflows.ending import calls_after_operator
 from outbox_core.engine.workflows.places import Place
@@ -36,6 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.common.system import Entropy
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_queues import StoredQueue
     from outbox_core.engine.store.protocols import EffectWriter
 
 UNDO = "outbox.undo"
@@ -76,7 +76,7 @@ class Undoing:
     transaction: Transaction
 
     def start_if_due(
-        self, task: StoredEffect, queue: str, calls: Sequence[NewTask], *, has_failed_itself: bool = False
+        self, task: StoredEffect, queue: StoredQueue, calls: Sequence[NewTask], *, has_failed_itself: bool = False
     ) -> list[NewTask]:
         """Return what to store instead of `calls`, which follow a task's end. `task` is read after that write."""
         if is_undo_due(task, has_failed_itself=has_failed_itself):
@@ -107,7 +107,7 @@ class Undoing:
         return calls
 
     def start(
-        self, task: StoredEffect, queue: str, calls: Sequence[NewTask] = (), *, only_keeps: bool = False
+        self, task: StoredEffect, queue: StoredQueue, calls: Sequence[NewTask] = (), *, only_keeps: bool = False
     ) -> list[NewTask]:
         """Mark a task as undone. Returns its call of UNDO, and the other `calls` without the reports to its chords."""
         parts = [call.chord_write for call in calls if isinstance(call.chord_write, Part)]
@@ -118,7 +118,7 @@ class Undoing:
             task_id=self.entropy.token(),
             bot_id=UNDO,
             message=plain_message(task.task_id),
-            queue=broker_queue(queue),
+            queue=queue.name,
             default_queue=task.default_queue,
             key=OrderingKey(task.ordering_key, blocks=False) if has_key else None,
             kept_position=task.key_position if has_key else 0,

@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.chord_writes import ChordEnded, ChordKept, ChordReopened, ChordStarted
 from outbox_core.engine.workflows.chords import check_call
 
@@ -11,7 +12,7 @@ pytestmark = pytest.mark.promise("T19")
 
 
 def expiries_after(harness, *writes):
-    calls = [check_call(harness.entropy, "acme", "", write) for write in writes]
+    calls = [check_call(harness.entropy, "acme", StoredQueue(), write) for write in writes]
     harness.acme.effects.write_chords(calls, None)
     return {one.get("expires_at") for one in harness.raw("chords")}
 
