@@ -29,7 +29,8 @@ from outbox_core.events.deliveries import Delivery, read_deliveries
 from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Horizon
 from outbox_core.events.past_matches import PastMatch, PastMatches
-from outbox_core.events.subscriptions import mismatch
+from outbox_core.events.subscriptions import is_for_predecessor, mismatch
+from outbox_core.events.webhooks import is_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping, Sequence
@@ -96,6 +97,17 @@ class _History:
     is_unknown: bool
     """Whether the journal cannot tell if it was matched, and its launch may have expired."""
     awaits_drain: bool
+
+    def as_seen_by(self, endpoint: Subscription, now: datetime) -> _History:
+        """Count the open deliveries of a removed endpoint with this one's id as dropped, as a worker will drop them."""
+        history = self
+        for index, one in enumerate(self.deliveries):
+            is_open = one.is_unfinished or one.is_failed or (self.awaits_drain and not one.name.repeat)
+            if is_open and is_for_predecessor(endpoint, one.work, self.event, now):
+                deliveries = list(history.deliveries)
+                deliveries[index] = replace(one, work=None, is_recorded_as_dropped=True)
+                history = replace(history, deliveries=deliveries, awaits_drain=False)
+        return history
 
     def trace_of(self, name: LaunchName) -> dict[str, str]:
         """Return what the next launch, which has this name, adds to its trace context."""
@@ -170,6 +182,7 @@ class EventGiver:
         self._store = store
         self._runtime = runtime
         self._subscription = replace(subscription, horizon=Horizon(0), created_at=None)
+        self._endpoint = subscription if is_endpoint(runtime, subscription) else None
         self._sub_id = subscription.sub_id
         self._past = PastMatches(store, subscription.sub_id)
 
@@ -181,9 +194,13 @@ class EventGiver:
         matching = _in_order(
             one for one in events if not one.erased and mismatch(self._subscription, one.attributes) is None
         )
-        undecided = [event for event in matching if not self._is_recorded(event, again)]
+        undecided = [event for event in matching if self._endpoint or not self._is_recorded(event, again)]
         selection = Selection(had=len(matching) - len(undecided))
-        for history in _read_histories(self._store, self._past, self._sub_id, undecided):
+        histories = _read_histories(self._store, self._past, self._sub_id, undecided)
+        if self._endpoint and histories:
+            now = self._store.log.head().now
+            histories = [history.as_seen_by(self._endpoint, now) for history in histories]
+        for history in histories:
             event = history.event
             earlier = history.deliveries
             selection.unrecorded += [(one.name, event.seq) for one in earlier if not one.is_recorded]

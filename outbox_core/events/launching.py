@@ -352,9 +352,9 @@ def _current_subscription(runtime: Runtime, job: EventJob) -> Subscription | Out
     if isinstance(subscription, str):
         return Failed(f"the subscription cannot be read: {subscription}", error_class="UnreadableSubscription")
     event = context.events.get(effect.event_id)
-    recorded_at = event.recorded_at if isinstance(event, Event) else None
+    is_inherited = is_for_predecessor(subscription, effect, event if isinstance(event, Event) else None, job.now())
     bots = (runtime.bots.get(name) for name in (effect.bot_id, subscription.bot_id))
-    if is_for_predecessor(subscription, job, recorded_at) and any(bot and bot.sends_webhooks for bot in bots):
+    if is_inherited and any(bot and bot.sends_webhooks for bot in bots):
         return Dropped(DropReason.SUBSCRIPTION_NOT_FOUND)
     # The stored launches of a declared subscription run, whatever has become of it.
     return subscription if subscription.declared else _if_still_wanted(effect, subscription)

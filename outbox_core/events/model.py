@@ -43,6 +43,7 @@ class NewEvent:
     data: Mapping[str, Any] = field(default_factory=dict)
     trace: Mapping[str, str] = field(default_factory=dict)
     occurred_at: datetime | None = None
+    published_at: datetime | None = None
 
     def __post_init__(self) -> None:
         require_event_id(self.event_id)
@@ -101,6 +102,8 @@ class Event:
     trace: Mapping[str, str]
     occurred_at: datetime | None
     recorded_at: datetime
+    published_at: datetime | None = None
+    """If it has waited for a SQL transaction, the server time at which it was published, or slightly earlier."""
     awaits_subscriber: bool = True
     """Whether a task that subscribes before its drain gets it. An event of release 0.4.0 keeps that release's rule."""
     erased: bool = False
@@ -121,6 +124,7 @@ class Event:
             trace=dict(self.trace),
             occurred_at=self.occurred_at,
             recorded_at=self.recorded_at,
+            published_at=self.published_at,
             awaits_subscriber=self.awaits_subscriber,
             erased=self.erased,
             backfilled=self.backfilled,

@@ -42,6 +42,7 @@ def number_events(tenant_id: str, events: Iterable[NewEvent], allocation: Alloca
             trace=event.trace,
             occurred_at=event.occurred_at,
             recorded_at=allocation.now,
+            published_at=event.published_at,
         )
         for seq, event in zip(allocation.seqs, events, strict=True)
     ]

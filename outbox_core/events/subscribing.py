@@ -21,7 +21,13 @@ from outbox_core.events.shared import start_time, store_to_change
 from outbox_core.events.staged_events import relay_tenant
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, Subscription, differences
 from outbox_core.events.versions import declared_by
-from outbox_core.events.webhooks import changes_endpoint, end_automatic_pause
+from outbox_core.events.webhooks import (
+    await_free_id,
+    changes_endpoint,
+    end_automatic_pause,
+    is_endpoint,
+    record_removal,
+)
 from outbox_core.handlers import registry
 from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
 
@@ -123,6 +129,9 @@ def subscribe(
     store: Store, runtime: Runtime, subscription: Subscription, tasks: Tasks, check: Callable[[Subscription], None]
 ) -> Added:
     """Store a subscription for its tenant or for all, as `add_subscription` describes."""
+    if is_endpoint(runtime, subscription):
+        freed_at = await_free_id(store, runtime, subscription.tenant_id, subscription.sub_id)
+        subscription = replace(subscription, id_freed_at=freed_at)
     if not subscription.for_all_tenants:
         tenant = store.tenant(subscription.tenant_id)
         relay_tenant(tenant, runtime)  # Earlier events must be in the log, so that they do not match.
@@ -296,6 +305,9 @@ def set_enabled(store: Store, runtime: Runtime, tenant: str, sub_id: str, *, ena
 def unsubscribe(store: Store, runtime: Runtime, tenant: str, sub_id: str) -> bool:
     """Remove a subscription of a tenant or of all, and return whether it existed."""
     subscriptions = store_to_change(store, tenant, sub_id)
+    found = subscriptions.get([sub_id]).get(sub_id)
+    if isinstance(found, str) or (found and is_endpoint(runtime, found)):  # An unreadable one may be an endpoint.
+        record_removal(store, tenant, sub_id)
     existed = subscriptions.remove(sub_id)
     subscriptions.free_ordering_keys(sub_id)  # Even if it is missing: an earlier call may have died here.
     end_automatic_pause(store, runtime, tenant, sub_id)

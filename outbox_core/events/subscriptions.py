@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from datetime import datetime
 
-    from outbox_core.engine.model.effect import Attributes
-    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.effect import Attributes, Effect
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
 
 VERSION_BYTES = 12
@@ -159,6 +159,8 @@ class Subscription:
     created_at: datetime | None = None
     added_at: datetime | None = None
     """When a shared one was added. Enabling it moves its `created_at`."""
+    id_freed_at: datetime | None = None
+    """When an earlier webhook endpoint with its id was removed."""
     paused: bool = False
     delay: timedelta = timedelta(0)
     other_matches: tuple[Match, ...] = ()
@@ -228,22 +230,28 @@ class Subscription:
         return self.for_all_tenants and self.created_at is not None and self.created_at > now
 
 
-def is_for_predecessor(subscription: Subscription, job: Job, recorded_at: datetime | None) -> bool:
-    """Return whether a launch was made for a removed subscription, whose id this one has taken.
+def is_for_predecessor(
+    subscription: Subscription, launch: Effect | StoredEffect | None, event: Event | None, now: datetime
+) -> bool:
+    """Return whether a launch belongs to a removed subscription, whose id this one has taken.
 
-    `recorded_at` is that of its event. A subscription gets an event that is older than itself only from a backfill,
-    or after the server's clock has gone back.
+    A subscription gets an event that is older than itself only from a backfill, or after the server's clock has gone
+    back. An event that waited in PostgreSQL during the removal looks new, because it was numbered later.
+    `launch` is None if the event is undrained.
     """
     created_at = subscription.added_at if subscription.for_all_tenants else subscription.created_at
-    if created_at is None or subscription.catch_up or created_at > job.now():
+    if created_at is None or subscription.catch_up or created_at > now:
         return False
-    stored_at = job.effect.first_created_at or job.effect.created_at
-    if job.effect.rank == BACKFILL_RANK:
-        return stored_at < created_at
-    event_time = recorded_at or stored_at
+    if launch and (launch.rank == BACKFILL_RANK or event is None):
+        return (launch.first_created_at or launch.created_at or now) < created_at
+    if event is None:
+        return False
+    freed_at = subscription.id_freed_at
+    if freed_at and event.published_at and event.published_at <= freed_at <= event.recorded_at:
+        return True
     if subscription.shared:
-        return event_time < created_at
-    return subscription.horizon.covers(job.effect.seq) and event_time <= created_at  # Enabling moves the horizon.
+        return event.recorded_at < created_at
+    return subscription.horizon.covers(event.seq) and event.recorded_at <= created_at  # Enabling moves the horizon.
 
 
 def with_all_tenants(own: Sequence[Subscription], of_all: Iterable[Subscription]) -> list[Subscription]:

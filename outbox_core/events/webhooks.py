@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
+from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.admin.pausing import release_paused, resumable_subscriptions, resume_work
 from outbox_core.common.ids import ALL_TENANTS, join_key
+from outbox_core.common.limits import RUN_TTL
 from outbox_core.engine.model.flow import RetryPolicy
 from outbox_core.engine.model.outcomes import Failed, Outcome, Paused, Postponed, RunRecord, overdue_text
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
 
 _EARLIER_DELIVERY_WAIT = timedelta(seconds=10)
 _AFTER_REFUSALS = RetryPolicy(backoff=timedelta(seconds=1))
+_REUSE_PAUSE = timedelta(milliseconds=250)
+_ANY_TENANT = ""
 _PAUSED_BY = "outbox"
 _GONE = "answered 410 Gone"
 _log = logging.getLogger("outbox.run")
@@ -61,11 +65,43 @@ def end_automatic_pause(store: Store, runtime: Runtime, tenant_id: str, sub_id: 
         release_paused(store, runtime, ((tenant, name) for tenant, name in waiting if name == sub_id))
 
 
+def is_endpoint(runtime: Runtime, subscription: Subscription) -> bool:
+    """Return whether a subscription sends webhooks. If this process lacks its bot, having a URL counts as that."""
+    bot = runtime.bots.get(subscription.bot_id)
+    return bot.sends_webhooks if bot else "url" in subscription.vars and not subscription.calls_task
+
+
 def changes_endpoint(runtime: Runtime, current: Subscription, updated: Subscription) -> bool:
-    """Return whether an update changes a webhook's URL. A bot that this process lacks may be a webhook."""
-    bot = runtime.bots.get(current.bot_id)
-    may_be_webhook = bot is None or bot.sends_webhooks
-    return may_be_webhook and current.vars.get("url") != updated.vars.get("url")
+    """Return whether an update changes a webhook's URL."""
+    return is_endpoint(runtime, current) and current.vars.get("url") != updated.vars.get("url")
+
+
+def record_removal(store: Store, tenant_id: str, sub_id: str) -> None:
+    """Store the time at which an endpoint is removed, for `await_free_id`."""
+    now = store.maintenance.now().isoformat()
+    for owner in (tenant_id, _ANY_TENANT):
+        store.results.put(_removal_key(owner, sub_id), now, RUN_TTL)
+
+
+def await_free_id(store: Store, runtime: Runtime, tenant_id: str, sub_id: str) -> datetime | None:
+    """Return when an endpoint with this id and any of the same events was last removed, if one was.
+
+    An event's `published_at` errs early. If the removal was a moment ago, this waits, so that the events of the new
+    endpoint do not seem to precede it.
+    """
+    owners = [_ANY_TENANT] if tenant_id == ALL_TENANTS else [tenant_id, ALL_TENANTS]
+    removals = store.results.values([_removal_key(owner, sub_id) for owner in owners])
+    if not removals:
+        return None
+    removed_at = max(datetime.fromisoformat(one.text) for one in removals.values())
+    if store.maintenance.now() < removed_at + _REUSE_PAUSE:
+        runtime.clock.sleep(_REUSE_PAUSE.total_seconds())
+    return removed_at
+
+
+def _removal_key(tenant_id: str, sub_id: str) -> str:
+    """The ids are hashed, because a tenant's erasure does not find this value."""
+    return f"outbox-removed-{sha256(f'{tenant_id}|{sub_id}'.encode()).hexdigest()}"
 
 
 def postpone_delivery(job: Job, delay: timedelta, reason: str) -> Postponed:

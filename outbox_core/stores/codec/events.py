@@ -50,6 +50,7 @@ class EventDocument(StoredAttributes):
     trace: dict[str, str] = {}
     occurred_at: Time | None = None
     recorded_at: Time
+    published_at: Time | None = None
     awaits_subscriber: bool = False
     erased: bool = False
     backfilled: list[str] | None = None
@@ -69,6 +70,7 @@ def encode_event(tenant_id: str, event: Event) -> dict[str, Any]:
         "trace": dict(event.trace),
         "occurred_at": event.occurred_at,
         "recorded_at": event.recorded_at,
+        **({"published_at": event.published_at} if event.published_at else {}),
         "awaits_subscriber": event.awaits_subscriber,
     }
 
@@ -102,6 +104,7 @@ def decode_log_entry(seq: int, document: dict[str, Any]) -> LogEntry:
         trace=stored.trace,
         occurred_at=stored.occurred_at,
         recorded_at=stored.recorded_at,
+        published_at=stored.published_at,
         awaits_subscriber=stored.awaits_subscriber,
         erased=stored.erased,
         backfilled=tuple(stored.backfilled or ()),
@@ -308,6 +311,7 @@ class SubscriptionDocument(StoredDocument):
     holes: list[list[int]] = []
     created_at: Time | None = None
     added_at: Time | None = None
+    id_freed_at: Time | None = None
     delay: float = 0
     other_matches: list[StoredMatch] = []
     catch_up: Text = ""
@@ -338,6 +342,8 @@ def encode_subscription(subscription: Subscription) -> dict[str, Any]:
     }
     if not subscription.added_at:
         del document["added_at"]
+    if not subscription.id_freed_at:
+        del document["id_freed_at"]
     if not subscription.paused:
         del document["paused"]
     if not subscription.declared:

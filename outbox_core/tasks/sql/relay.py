@@ -257,12 +257,16 @@ def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow], hold: Hol
 def _contents(store: Store, rows: Sequence[SqlRow]) -> Iterator[Content]:
     """Store the chunks that rows carry, and yield the rest.
 
-    Each call gets its time on MongoDB's clock, because only a later revocation applies to it. It errs early.
+    Each call gets its time on MongoDB's clock, because only a later revocation applies to it. So does each
+    event, because of `is_for_predecessor`. The time errs early.
     """
     now = store.maintenance.estimated_now()
     local = time.monotonic()
     for row in rows:
         content = decode_row(row.payload, row.age)
+        called_at = now - row.age - timedelta(seconds=0 if row.read_at is None else local - row.read_at)
+        if isinstance(content, TenantEvent):
+            content = replace(content, event=replace(content.event, published_at=called_at))
         if not isinstance(content, list):
             yield content
             continue
@@ -272,7 +276,6 @@ def _contents(store: Store, rows: Sequence[SqlRow]) -> Iterator[Content]:
         for call in content:
             if call.bot_id == STORE_CHUNK:
                 store.tenant(call.tenant_id).effects.store_chunks([carried_chunk(call)])
-        called_at = now - row.age - timedelta(seconds=0 if row.read_at is None else local - row.read_at)
         if calls := [replace(call, called_at=called_at) for call in content if call.bot_id != STORE_CHUNK]:
             yield calls
 
