@@ -4,6 +4,7 @@ A result is stored as pydantic's JSON, with notes of what that loses:
 
 - `types`: JSON would change the result, so it is pydantic's Python form instead, which `to_plain` has split.
 - `by_name`: its keys are the fields' names, although its models accept only aliases.
+- `made`: the values, by path, that a `default_factory` would make again, as `to_plain` has split them.
 - `fields_set`: entries of the fields to mark as set, those to mark as unset, and the paths of those models.
 
 Release 0.8.0 stored no notes.
@@ -14,8 +15,8 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Iterator, Mapping
-from dataclasses import fields, is_dataclass
-from datetime import datetime
+from dataclasses import MISSING, fields, is_dataclass
+from datetime import date, datetime, time
 from enum import Enum
 from functools import lru_cache
 from itertools import product
@@ -62,19 +63,27 @@ class ResultType:
             try:
                 stored, notes = self._dump(valid, *form)
                 loaded = dict(_parts(self._load(stored, notes)))
+                made = dict(_made_again(loaded, omits=bool(form[0])))
+                # Private text may be a secret, so it is not stored. Unless it is a constant, it may change later.
+                unstored = [path for path, is_private in made.items() if is_private and type(loaded[path]) is str]
                 changed = _first_change(loaded, given)
+                if changed is None:
+                    changed = next((path for path in unstored if loaded[path] is not given[path]), None)
             except catchable() as error:  # As above.
                 problems.append(_reason(error))
                 continue
             if changed is None:
+                if kept := {_text(path): loaded[path] for path in made.keys() - unstored}:
+                    notes["made"] = to_plain(kept)
                 marks = _fields_set_changes(loaded, given)
                 return stored, notes | ({"fields_set": marks} if marks else {})
             problems.insert(0, f"{'.'.join(one for one in changed if isinstance(one, str)) or 'the value'} differs")
         raise InvalidInputError(
-            f"step {label!r}: its result would come back changed from its result_type ({problems[0]}). That happens "
-            "to a secret, excluded or private field, to a value that its validator changes again, to a time zone that "
-            "is not a ZoneInfo, and to an object whose class the type does not determine, such as a subclass, an enum "
-            "in Any or beside its value's type, or one of two like models without a Literal"
+            f"step {label!r}: its result would come back changed from its result_type ({problems[0]}). The result is "
+            "stored as plain data, which cannot keep everything. For example, it loses the class of a value if the "
+            "type allows several, as with a subclass, Any, `int | Enum`, `str | HttpUrl` or two like models without a "
+            "Literal. It also loses a secret, excluded or private field, a pattern's flags, a time zone that is not a "
+            "ZoneInfo, and a value that its validator changes again"
         )
 
     def load(self, label: str, stored: object, notes: Mapping[str, Any]) -> Any:
@@ -100,7 +109,12 @@ class ResultType:
         else:
             value = self._adapter.validate_json(to_json(stored), **options)
         marks = {path: (added, removed) for added, removed, paths in notes.get("fields_set", ()) for path in paths}
-        for path, part in _parts(value) if marks else ():
+        made = from_plain(*notes["made"]) if "made" in notes else {}
+        for path, part in _parts(value) if marks or made else ():
+            for name in _factories(part) if made else ():
+                if (key := _text((*path, name))) in made:
+                    is_private = name in getattr(part, "__private_attributes__", ())
+                    (setattr if is_private else object.__setattr__)(part, name, made[key])
             if isinstance(part, BaseModel) and (mark := marks.get(_text(path))):
                 part.model_fields_set.update(mark[0])
                 part.model_fields_set.difference_update(mark[1])
@@ -113,7 +127,7 @@ def _storable(value: object) -> object:
 
 
 def _parts(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
-    """Yield a value and everything in it. A private attribute with a factory, such as a lock, is always made anew."""
+    """Yield a value and everything in it. A private object from a factory, such as a lock, is always made anew."""
     yield path, value
     inner: Mapping[Any, Any] = {}
     if isinstance(value, BaseModel):
@@ -122,8 +136,13 @@ def _parts(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
         inner = {
             **{name: vars(value).get(name) for name in type(value).model_fields},
             **{(name,): item for name, item in (value.model_extra or {}).items()},
-            **{name: private.get(name) for name in declared if declared[name].default_factory is None},
+            **{name: private.get(name) for name in declared},
         }
+        for name in declared:
+            kind: Any = type(inner[name])
+            has_value = issubclass(kind, Enum) or kind.__eq__ is not object.__eq__
+            if declared[name].default_factory and not has_value:
+                del inner[name]
     elif is_dataclass(value) and not isinstance(value, type):
         inner = {one.name: getattr(value, one.name) for one in fields(value)}
     elif isinstance(value, Mapping):
@@ -134,6 +153,31 @@ def _parts(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
         inner = {(index,): item for index, item in enumerate(value)}
     for key, item in inner.items():
         yield from _parts(item, (*path, key))
+
+
+def _factories(part: Any) -> dict[str, bool]:
+    """Return the fields of a model or dataclass whose defaults can vary, and whether each is excluded or private."""
+    if isinstance(part, BaseModel):
+        return {
+            name: bool(getattr(one, "exclude", True))
+            for name, one in (type(part).model_fields | part.__private_attributes__).items()
+            if one.default_factory and not isinstance(one.default_factory, type)
+            if not getattr(one, "default_factory_takes_validated_data", False)
+        }
+    is_instance = is_dataclass(part) and not isinstance(part, type)
+    return {one.name: False for one in fields(part) if one.default_factory is not MISSING} if is_instance else {}
+
+
+def _made_again(loaded: Mapping[_Path, Any], *, omits: bool) -> Iterator[tuple[_Path, bool]]:
+    """Yield the paths of the simple values that factories have made, such as today's date, as `_factories` marks them.
+
+    A dataclass does not record which of its fields were given, so all count if the form `omits` some.
+    """
+    for path, part in loaded.items():
+        for name, is_private in _factories(part).items():
+            was_given = name in part.model_fields_set if isinstance(part, BaseModel) else not omits
+            if not was_given and type(loaded.get((*path, name))) in {str, bool, int, float, date, datetime, time}:
+                yield (*path, name), is_private
 
 
 def _text(path: _Path) -> str:

@@ -2,10 +2,11 @@
 
 import json
 import math
+import re
 import threading
 from collections import deque
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, StrEnum
@@ -258,6 +259,7 @@ class Twin(Change):
 
 class Private(BaseModel):
     _note: str = ""
+    _seen: list[str] = PrivateAttr(default_factory=list)
 
 
 class Login(BaseModel):
@@ -321,6 +323,43 @@ def test_a_time_keeps_its_zone(run):
     assert [(one.item + timedelta(days=1)).isoformat() for one in seen] == ["2030-03-31T09:00:00+02:00"] * 2
 
 
+def test_a_default_factory_does_not_decide_the_value_in_a_later_run():
+    today = date(2030, 1, 2)
+
+    @dataclass
+    class Label:
+        note: str = None
+        printed: str = field(default_factory=lambda: f"on {today}")
+
+    class Report(BaseModel, frozen=True):
+        note: str = None
+        label: Label = Label()
+        day: date = Field(default_factory=lambda: today)
+        month: int = Field(default_factory=lambda: today.month, exclude=True)
+        token: str = Field(default_factory=lambda: "hunter2", exclude=True)
+        errors: list[str] = Field(default_factory=list, exclude=True)
+        _day: date = PrivateAttr(default_factory=lambda: today)
+        _seen: list[str] = PrivateAttr(default_factory=list)
+
+    report = Report(label=Label())
+    stored, notes = ResultType(Report).dump("make", report)
+    text = encode_message({"args": [stored], "kwargs": {"result_type": notes}}, "json", 1_000_000)
+    today = date(2030, 2, 3)
+    loaded = ResultType(Report).load("make", *decode_result(None, "json", text))
+    assert (loaded, loaded.model_fields_set) == (report, {"label"})
+    assert "hunter2" not in text
+
+
+class Stamped(BaseModel):
+    stamp: str = Field(default_factory=lambda: f"in {datetime.now(UTC).year // 1_000}000s", exclude=True)
+
+
+def with_seen():
+    private = Private()
+    private._seen.append("hunter2")
+    return private
+
+
 def with_note():
     private = Private()
     private._note = "hunter2"
@@ -338,6 +377,8 @@ def with_note():
         (str | Plan, Plan.FREE, "the value"),
         (datetime, datetime(2030, 3, 30, tzinfo=tz.gettz("Europe/Berlin")), "the value"),
         (Private, with_note(), "_note"),
+        (Private, with_seen(), "_seen"),
+        (Stamped, Stamped(), "stamp"),
         (list[Login], [Login.model_validate({"token": "hunter2"})], "token"),
         (Price, Price(cents=2), "cents"),
         # Only pydantic's JSON can hold a set of models, and only its Python form can hold NaN.
@@ -349,6 +390,19 @@ def test_what_cannot_come_back_equal_is_refused_in_the_first_run(run, kind, valu
     assert (type(result.result), seen) == (InvalidInputError, [])
     assert f"({place} differs)" in str(result.result)
     assert "hunter2" not in str(result.result)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "cause"),
+    [
+        (int | Size, Size.SMALL, "int | Enum"),
+        (str | HttpUrl, HttpUrl("https://example.com"), "str | HttpUrl"),
+        (re.Pattern, re.compile("a", re.IGNORECASE), "a pattern's flags"),
+    ],
+)
+def test_the_refusal_of_a_valid_value_names_its_cause(kind, value, cause):
+    with pytest.raises(InvalidInputError, match=re.escape(cause)):
+        ResultType(kind).dump("make", value)
 
 
 def test_notes_do_not_count_toward_the_size_of_a_result(run):
