@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.pauses.scopes import Pause as Pause
     from outbox_core.engine.run.slice import SliceReport as SliceReport
     from outbox_core.errors import AccessDeniedError as AccessDeniedError
+    from outbox_core.errors import AskRefusedError as AskRefusedError
     from outbox_core.errors import BoardNotFoundError as BoardNotFoundError
+    from outbox_core.errors import CallEndedError as CallEndedError
     from outbox_core.errors import CardNotFoundError as CardNotFoundError
     from outbox_core.errors import ConfigurationError as ConfigurationError
     from outbox_core.errors import ContentionError as ContentionError
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.errors import EffectNotFoundError as EffectNotFoundError
     from outbox_core.errors import InvalidInputError as InvalidInputError
     from outbox_core.errors import LimitNotFoundError as LimitNotFoundError
+    from outbox_core.errors import NoReplyYetError as NoReplyYetError
     from outbox_core.errors import OutboxError as OutboxError
     from outbox_core.errors import OutboxWarning as OutboxWarning
     from outbox_core.errors import RetryLater as RetryLater
@@ -83,6 +86,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.protocols import TaskResult as TaskResult
     from outbox_core.tasks.protocols import TaskSignature as TaskSignature
     from outbox_core.tasks.protocols import TypedTask as TypedTask
+    from outbox_core.tasks.steps.received import Signal as Signal
     from outbox_core.tasks.task import DurableTask as DurableTask
     from outbox_core.tasks.typed import AsyncDurableTask as AsyncDurableTask
     from outbox_core.tasks.typed import durable_task as durable_task
@@ -104,6 +108,7 @@ _EXPORTS = {
     "engine.limits.quotas": "Limit LimitUse",
     "errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
     "DefinitiveError EffectNotFoundError InvalidInputError LimitNotFoundError OutboxError RetryLater "
+    "AskRefusedError CallEndedError NoReplyYetError "
     "RowNotFoundError ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError "
     "OutboxWarning RetryLaterExceededError StrictModeError UnclearCommitError",
     "events.append": "Appended",
@@ -130,6 +135,7 @@ _EXPORTS = {
     "sources.deliveries": "Ignored",
     "sources.ingest": "Ingested",
     "tasks.output.model": "OutputItem OutputPage",
+    "tasks.steps.received": "Signal",
     "tasks.task": "DurableTask",
     "tasks.protocols": "TaskResult TaskSignature TypedTask",
     "tasks.typed": "AsyncDurableTask durable_task",

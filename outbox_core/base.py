@@ -60,6 +60,10 @@ class OutboxBase(ABC):
     def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:
         """Add rows to the table of calls and return True, unless a write in this transaction belongs in the store."""
 
+    def _settle_in_test(self) -> bool:
+        """Under the test kit, run the calls that are due and return True."""
+        return False
+
     def _limited_waits(self) -> AbstractContextManager[None]:
         """Return the wait budget of one call. By default it has none."""
         return nullcontext()

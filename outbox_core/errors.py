@@ -167,6 +167,26 @@ class StepTimeoutError(OutboxError):
     """No signal arrived before the timeout of `self.step.wait_for`."""
 
 
+class CallEndedError(InvalidInputError):
+    """The call has ended, was cancelled or has closed its inbox, so it takes no signal or gives no reply."""
+
+    was_delivered = False
+    """Whether the call had accepted the signal of `ask`, and so may have acted on it."""
+
+
+class NoReplyYetError(OutboxError):
+    """No reply came before the timeout of `ask`. The signal stays, so ask again with its `signal_id`."""
+
+    task_id = ""
+    """The call that was asked."""
+    signal_id = ""
+    """The id of the signal."""
+
+
+class AskRefusedError(OutboxError):
+    """The workflow has answered with `self.step.reply(signal, error=...)`. The message is that text."""
+
+
 class InvariantError(OutboxError):
     """An internal invariant was violated."""
 

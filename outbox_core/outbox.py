@@ -23,7 +23,7 @@ from outbox_core.settings import Settings, load_settings
 from outbox_core.tasks.output.api import OutputMethods
 from outbox_core.tasks.periodic.api import ScheduleMethods
 from outbox_core.tasks.sql.api import OnceMethods
-from outbox_core.tasks.steps.signalling import SignalMethods
+from outbox_core.tasks.steps.asking import AskMethods
 from outbox_core.worker.api import WorkerMethods
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 class Outbox(
     EventMethods,
     OnceMethods,
-    SignalMethods,
+    AskMethods,
     OutputMethods,
     ScheduleMethods,
     EventOperatorMethods,

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.store.protocols import EffectWriter
+    from outbox_core.engine.workflows.steps import Answer
     from outbox_core.events.data import EventData
     from outbox_core.events.following.store import EventFeed
     from outbox_core.events.model import Event, LogEntry, Undecodable
@@ -525,6 +526,9 @@ class ResultStore(Protocol):
 
     def values(self, keys: Sequence[str], *, latest: bool = False) -> Mapping[str, StoredValue]:
         """Return the values that exist. For `latest`, see `tasks`."""
+
+    def answers(self, asked: Collection[tuple[str, str]]) -> Mapping[tuple[str, str], Answer]:
+        """Return the answer for each pair of a task's effect id and a signal's id."""
 
     def put(self, key: str, text: str, keep: timedelta | None, run: str = "") -> None:
         """Store a value, for ever if `keep` is None."""

@@ -285,6 +285,11 @@ class Wiring(OutboxBase):
     def _has_sql_calls(self) -> bool:
         return self._process.postgres is not None
 
+    def _settle_in_test(self) -> bool:
+        if (test_calls := (self._substitute or self).test_calls) is not None:
+            test_calls.settle_all()
+        return test_calls is not None
+
     def _rows_wait(self, texts: Sequence[str]) -> bool | None:
         if (test_calls := (self._substitute or self).test_calls) is not None:
             test_calls.collect()

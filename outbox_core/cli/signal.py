@@ -20,7 +20,6 @@ from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
 from outbox_core.engine.workflows.paths import split_label
-from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.signals import parse_value, send_audited
@@ -100,8 +99,8 @@ def _signal_one(task_id: str, tenant: str | None, name: str, value: object, opti
         except EffectNotFoundError as error:
             raise EffectNotFoundError(f"{error}; {_NEEDS_FILTER}") from None
         wait = detail.explanation.wait
-        if wait and wait.kind == StepKind.WAIT_FOR and not options.yes:
-            _check_name(name, wait.name)
+        if wait and not options.yes:
+            _check_name(name, wait.signal_names)
         task = detail.task
         token = outbox.runtime.entropy.token()
         signal_id = token if options.signal_id is None else options.signal_id
@@ -144,7 +143,7 @@ def _signal_many(filters: TaskFilter, name: str, value: object, options: _Option
     return Exit.REFUSED if report.failed or not report.ended else Exit.OK
 
 
-def _check_name(name: str, awaited: str) -> None:
+def _check_name(name: str, awaited: tuple[str, ...]) -> None:
     """A signal with a misspelt name would be kept, and the task would go on waiting."""
-    if awaited != name and get_close_matches(name, [awaited], cutoff=0.8):
-        raise InvalidInputError(f"the task waits for {awaited!r}; did you mean that? --yes sends {name!r} anyway")
+    if name not in awaited and (similar := get_close_matches(name, awaited, cutoff=0.8)):
+        raise InvalidInputError(f"the task waits for {similar[0]!r}; did you mean that? --yes sends {name!r} anyway")

@@ -65,7 +65,7 @@ class Timeline:
             kind = step.state
         elif step.state == "failed" or step.error:
             kind = "failed"
-        elif step.state in {"suspended", "not finished"} or step.kind in {"sleep", "wait_for"}:
+        elif step.state in {"suspended", "not finished"} or step.kind in {"sleep", "wait_for", "receive"}:
             kind = "suspended"
         else:
             kind = "succeeded"

@@ -16,6 +16,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.run.runnable import is_stored_call_expired
 from outbox_core.engine.workflows.ending import revoking
+from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.engine.workflows.store.reruns import Rerun
 from outbox_core.engine.workflows.store.undos import Undoing
@@ -140,6 +141,8 @@ class PageSettler:
                 unfit[row.effect_id] = "it was undone, so it cannot run again; cancel it, and call the task again"
             elif name := self._forgotten_for_undo(row):
                 unfit[row.effect_id] = f"its undo needs the result of step {name!r}; retry it as it is, or cancel it"
+            elif not _can_be_given_back(self._forgotten_signals(row)):
+                unfit[row.effect_id] = "it has read too many signals to read them again; retry it from a later step"
             elif is_stored_call_expired(without_steps if self._request.from_start else row, now):
                 unfit[row.effect_id] = "it has expired, so it would not run; cancel it, and call the task again"
             elif applies(revocations.get(row.call_key), row.created_at):
@@ -153,6 +156,20 @@ class PageSettler:
         forgotten = set(map(str, request.step_positions))
         steps = [step for at, step in task.steps.items() if request.from_start or at in forgotten]
         return next((step.name for step in steps if step.value and (step.name, step.number) in undone), "")
+
+    def _forgotten_signals(self, task: StoredEffect) -> dict[int, Signal]:
+        """Return the signals that have moved to the steps which the request would forget, by position."""
+        request = self._request
+        if not (request.from_start or request.step_positions):
+            return {}
+        forgotten = set(map(str, request.step_positions))
+        steps = (step for at, step in task.steps.items() if request.from_start or at in forgotten)
+        positions = {step.signal_position for step in steps if "taken" in step.document}
+        return {
+            int(at): Signal(one.signal_id, one.name, one.value, one.at)
+            for at, one in task.signals.items()
+            if at in positions and at.isdecimal()
+        }
 
     def _effects(self, letters: Sequence[DeadLetter], reviews: Mapping[str, RetryReview]) -> SettleReport:
         """Settle failed effects in one transaction, or individually if the store rejects any of them."""
@@ -183,8 +200,12 @@ class PageSettler:
         with self._store.transactions.begin() as transaction:
             is_restart = self._settling is Settling.REPLAY and (request.from_start or request.from_step)
             before = effects.relatives([letter.event_id for letter in letters], transaction) if is_restart else ()
+            stored = effects.stored([letter.letter_id for letter in letters], transaction) if is_restart else {}
             settled = settle(transaction, [letter.key for letter in letters], request, upto=upto)
             restarted = [task for task in before if task.effect_id in settled and task.state == State.FAILED]
+            for task in restarted:
+                if signals := self._forgotten_signals(with_paged_steps(self._store, stored[task.effect_id])):
+                    effects.give_back_signals(transaction, task.task_id, signals)
             permits = self._cancel_children(restarted, request.step_positions, transaction)
             task_ids = [letter.event_id for letter in letters if letter.sub_id == TASKS and letter.letter_id in settled]
             if task_ids:
@@ -347,3 +368,7 @@ def _key_of(store: TenantStore, entry: Event | Undecodable) -> str:
     if isinstance(entry, Event):
         return dead_event_key(store.tenant_id, join_key(store.tenant_id, entry.event_id))
     return dead_event_key(store.tenant_id, entry.document_id)
+
+
+def _can_be_given_back(signals: Mapping[int, Signal]) -> bool:
+    return len(signals) <= MAX_SIGNALS and sum(len(signal.value) for signal in signals.values()) <= MAX_SIGNAL_BYTES

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import contextmanager, suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
 
@@ -40,6 +40,7 @@ from outbox_core.common.ids import task_bot_id, task_key
 from outbox_core.common.limits import DONE_TTL, RUN_TTL, SHORTEST_RETENTION
 from outbox_core.common.redaction import hidden_values
 from outbox_core.engine.keys.staged import RELAY
+from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.chunks import Chunk, is_large, unpacked
 from outbox_core.engine.model.effect import (
     ACCUMULATE,
@@ -450,10 +451,11 @@ def _forget_results(self: _OwnTask, backend: str, *task_ids: str) -> None:
     self.app.outbox.tasks.forget_results(backend, task_ids)
 
 
-def _deliver(self: _OwnTask, task_id: str, *fields: str) -> None:
+def _deliver(self: _OwnTask, task_id: str, signal_id: str, name: str, value: str) -> None:
     """Pass a signal to its task, once the signal's transaction has committed and the task has been called."""
     run = self.attempt.run
-    signal = Signal(*fields)
+    sent_at = read_message(run.call.message).get("sent_at")
+    signal = Signal(signal_id, name, value, datetime.fromisoformat(sent_at) if sent_at else run.effect.created_at)
     store = self.app.outbox.store
     is_delivered = deliver_signal(run.store, run.runtime.checks, task_id, signal)
     if not is_delivered and (merged := followed(store.results, task_id, run.effect.tenant_id)):

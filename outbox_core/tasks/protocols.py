@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Protocol, TypeAlias, 
 from outbox_core.tasks.keywords import with_call_options
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.common.ids import Id
     from outbox_core.common.limits import Duration
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.keywords import StepKeywords
+    from outbox_core.tasks.steps.received import Signal
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -151,10 +153,31 @@ class TaskSteps(FunctionSteps, Protocol):
     def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any: ...
 
     @overload
-    def call(self, name: str, /, signature: TaskSignature[_T], *, propagate: Literal[True] = True) -> _T: ...
+    def receive(self, name: str, signal_names: str | Iterable[str], /) -> Signal: ...
 
     @overload
-    def call(self, name: str, /, signature: AnySignature, *, propagate: bool = True) -> Any: ...
+    def receive(
+        self,
+        name: str,
+        signal_names: str | Iterable[str],
+        /,
+        timeout: Duration | datetime | None,
+        *,
+        close: bool = False,
+    ) -> Signal | None: ...
+
+    def reply(self, signal: Signal | Id, /, value: object = None, *, error: str | None = None) -> None: ...
+
+    @overload
+    def call(self, name: str, /, signature: AnySignature, *, wait: Literal[False]) -> str: ...
+
+    @overload
+    def call(
+        self, name: str, /, signature: TaskSignature[_T], *, propagate: Literal[True] = True, wait: Literal[True] = True
+    ) -> _T: ...
+
+    @overload
+    def call(self, name: str, /, signature: AnySignature, *, propagate: bool = True, wait: bool = True) -> Any: ...
 
 
 class AsyncFunctionSteps(Protocol):
@@ -200,7 +223,30 @@ class AsyncTaskSteps(AsyncFunctionSteps, Protocol):
     async def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any: ...  # noqa: ASYNC109 - it suspends the task
 
     @overload
-    async def call(self, name: str, /, signature: TaskSignature[_T], *, propagate: Literal[True] = True) -> _T: ...
+    async def receive(self, name: str, signal_names: str | Iterable[str], /) -> Signal: ...
 
     @overload
-    async def call(self, name: str, /, signature: AnySignature, *, propagate: bool = True) -> Any: ...
+    async def receive(
+        self,
+        name: str,
+        signal_names: str | Iterable[str],
+        /,
+        timeout: Duration | datetime | None,  # noqa: ASYNC109 - it suspends the task
+        *,
+        close: bool = False,
+    ) -> Signal | None: ...
+
+    async def reply(self, signal: Signal | Id, /, value: object = None, *, error: str | None = None) -> None: ...
+
+    @overload
+    async def call(self, name: str, /, signature: AnySignature, *, wait: Literal[False]) -> str: ...
+
+    @overload
+    async def call(
+        self, name: str, /, signature: TaskSignature[_T], *, propagate: Literal[True] = True, wait: Literal[True] = True
+    ) -> _T: ...
+
+    @overload
+    async def call(
+        self, name: str, /, signature: AnySignature, *, propagate: bool = True, wait: bool = True
+    ) -> Any: ...

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
+    from outbox_core.engine.workflows.steps import Answer
     from outbox_core.store import ResultStore
 
 
@@ -30,11 +31,12 @@ _IDLE_S = 5.0
 
 
 class Needs:
-    """The task ids and the keys that one waiter reads. Its last read decides what is fetched for the next."""
+    """The task ids, keys and replies that one waiter reads. Its last read decides what is fetched for the next."""
 
     def __init__(self, task_ids: Iterable[str] = (), keys: Iterable[str] = ()) -> None:
         self.task_ids = set(task_ids)
         self.keys = set(keys)
+        self.asked: set[tuple[str, str]] = set()
 
 
 class Fetched:
@@ -44,6 +46,7 @@ class Fetched:
         self._store = store
         self._rows: dict[str, list[StoredEffect]] = {}
         self._values: dict[str, StoredValue | None] = {}
+        self._answers: dict[tuple[str, str], Answer] = {}
         self.used = Needs()
 
     def tasks(self, task_ids: Iterable[str], tenant_id: str | None = None) -> Sequence[StoredEffect]:
@@ -64,6 +67,14 @@ class Fetched:
         for part in _parts(wanted.difference(self._values)):
             self._values |= {**dict.fromkeys(part), **self._store.values(part)}
         return {key: value for key in wanted if (value := self._values[key]) is not None}
+
+    def answers(self, asked: Iterable[tuple[str, str]]) -> Mapping[tuple[str, str], Answer]:
+        """Return the answers to at least these signals."""
+        wanted = set(asked)
+        self.used.asked |= wanted
+        if missing := wanted.difference(self._answers):
+            self._answers |= self._store.answers(missing)
+        return self._answers
 
 
 def _parts(items: Iterable[str]) -> Iterator[list[str]]:
@@ -136,6 +147,7 @@ class ResultPoller:
             fetched = Fetched(self._store_of())
             fetched.tasks(task_id for one in reads for task_id in one.needs.task_ids)
             fetched.values(key for one in reads for key in one.needs.keys)
+            fetched.answers(key for one in reads for key in one.needs.asked)
         except Exception as error:  # noqa: BLE001 - each waiter gets it
             for one in reads:
                 one.future.set_exception(error)
@@ -149,6 +161,7 @@ class ResultPoller:
             else:
                 one.needs.task_ids = fetched.used.task_ids
                 one.needs.keys = fetched.used.keys
+                one.needs.asked = fetched.used.asked
                 one.future.set_result(value)
 
 

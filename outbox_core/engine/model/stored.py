@@ -530,7 +530,9 @@ class StoredEffect:
     @property
     def signals(self) -> dict[str, SignalEntry]:
         """The signals that a task has received by position, oldest first."""
-        return {position: SignalEntry(entry) for position, entry in self._by_position("signals")}
+        taken = {str(step.get("signal")): step["taken"] for _at, step in self._by_position("steps") if "taken" in step}
+        entries = dict(self._by_position("signals")) | taken
+        return {position: SignalEntry(entry) for position, entry in _in_order(entries)}
 
     @property
     def has_received(self) -> bool:
@@ -789,10 +791,12 @@ class StoredEffect:
         return [entry for entry in entries if isinstance(entry, Mapping)]
 
     def _by_position(self, field: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
-        """Yield the readable entries. Their keys are numbers as text, so shorter ones come first."""
-        entries = self.document.get(field)
-        if not isinstance(entries, Mapping):
-            return
+        return _in_order(self.document.get(field))
+
+
+def _in_order(entries: object) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the readable entries. Their keys are numbers as text, so shorter ones come first."""
+    if isinstance(entries, Mapping):
         for position in sorted(entries, key=lambda text: (len(text), text)):
             if isinstance(entries[position], Mapping):
                 yield position, entries[position]

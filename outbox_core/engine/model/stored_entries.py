@@ -210,6 +210,11 @@ class StepEntry:
         return str(self.document["signal"]) if "signal" in self.document else None
 
     @property
+    def signal_names(self) -> list[str]:
+        """The names of the signals that a `receive` waits for."""
+        return stored_ids(self.document.get("signal_names"))
+
+    @property
     def has_result(self) -> bool:
         """Whether it has ended with a value, an error or a signal."""
         return bool(self.document.keys() & {"value", "error", "signal"})
@@ -252,3 +257,8 @@ class SignalEntry:
     def value(self) -> str:
         """The value that was sent, as JSON."""
         return stored_text(self.document, "value")
+
+    @property
+    def at(self) -> datetime | None:
+        """When it was sent."""
+        return stored_time(self.document, "at")

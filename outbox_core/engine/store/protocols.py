@@ -332,6 +332,18 @@ class EffectStore(EffectWriter, Protocol):
         Returns False, with nothing written, if the task has ended or has received something since it was read.
         """
 
+    def close_inbox(self, claim: Claim, position: int, step: StoredStep, received: int, path: PathChange) -> bool:
+        """Write a step that `closes` the inbox of the claim's only task.
+
+        Returns False, with nothing written, if the claim is lost, the task is revoked, or its `received` has changed.
+        """
+
+    def keep_inbox_open(self, recipient: Recipient) -> bool:
+        """Make `close_inbox` fail in the task's current run. Returns False if its `received` has changed."""
+
+    def give_back_signals(self, transaction: Transaction, task_id: str, signals: Mapping[int, Signal]) -> None:
+        """Store signals at their former positions, because the steps that had taken them are forgotten."""
+
     def caller(self, task_id: str) -> Caller | None:
         """Read a task with its steps and signals, or return None if it does not exist."""
 
@@ -356,7 +368,7 @@ class EffectStore(EffectWriter, Protocol):
     def list_chunks(self, claim: Claim, chunk_ids: Sequence[str]) -> None:
         """Have chunks kept and erased with the claim's only task. Raises as `record_step`."""
 
-    def record_page(self, claim: Claim, moved: Collection[int], ranges: Ranges) -> None:
+    def record_page(self, claim: Claim, moved: Mapping[int, StoredStep], ranges: Ranges) -> None:
         """Replace the steps at these positions by their `ranges` in a stored page. Raises as `record_step`."""
 
     def record_progress(self, claim: Claim, text: str) -> None:

@@ -34,15 +34,16 @@ def is_enough_for_page(steps: Mapping[int, StoredStep]) -> bool:
 def movable_steps(steps: Mapping[int, StoredStep], needed: Container[StepKey], now: datetime) -> dict[int, int]:
     """Return the positions of the steps that can be moved, each with that of the step which is to list it.
 
-    A step stays if it is `needed`, has taken a signal, has handled an error or is the last, because readers of the
-    document look for those. A caught error stays, and lists others only if an earlier step could take over its list.
-    Any other step that can still change lists none, so the step after it stays.
+    A step stays if it is `needed`, refers to a signal in the document, has closed the inbox, has handled an error or is
+    the last, because readers of the document look for those. A caught error stays, and lists others only if an earlier
+    step could take over its list. Any other step that can still change lists none, so the step after it stays.
     """
     movable = {}
     listing = None
     last = max(steps)
     for position, step in sorted(steps.items()):
-        is_looked_for = step.key in needed or step.signal is not None or step.in_handler
+        has_stored_signal = step.signal is not None and not step.taken
+        is_looked_for = step.key in needed or has_stored_signal or step.closes or step.in_handler
         if not step.is_settled(now):
             may_list = step.caught and listing is not None
             listing = position if may_list else None

@@ -24,7 +24,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-MAX_STEPS = 2_000
+MAX_STEPS = 50_000
+MAX_ENTRIES = 2_000
+"""How many steps outside pages, records of calls outside steps, and patches a task's document can have, each."""
+
 MAX_RESULT_BYTES = 64 * 1024 * 1024
 MAX_STEP_BYTES = 4 * 1024 * 1024
 """How much of the results can be in the task's document. The rest must be in pages; see `pages.py`."""
@@ -34,7 +37,7 @@ DELIVER = "outbox.signal"
 
 MAX_SIGNALS = 1_000
 MAX_SIGNAL_BYTES = 2 * 1024 * 1024
-"""With the limits on steps, this keeps a task's signals, steps, call and result within a document of 16 MiB."""
+"""Both count unread signals. With the limits on steps, they keep a task's document within 16 MiB."""
 
 MAX_UNDOS = 1_000
 MAX_UNDO_BYTES = 2 * 1024 * 1024
@@ -56,6 +59,21 @@ class StepKind(StrEnum):
     SLEEP = "sleep"
     WAIT_FOR = "wait_for"
     CALL = "call"
+    RECEIVE = "receive"
+    REPLY = "reply"
+    START = "start"
+    """A `call` with `wait=False`."""
+
+
+@dataclass(frozen=True)
+class Signal:
+    """A named value that was sent to a task. `value` is JSON."""
+
+    signal_id: str
+    name: str
+    value: str
+    at: Time | None = field(default=None, compare=False)
+    """When it was stored, or written in its transaction. Release 0.8.0 does not store it."""
 
 
 class PageRange(NamedTuple):
@@ -84,6 +102,14 @@ class StoredStep:
     """The encoded value with which it ended."""
     signal: int | None = None
     """The position of the signal that ended its wait."""
+    taken: Signal | None = None
+    """That signal, if it has moved here from `Workflow.signals`."""
+    signal_names: tuple[str, ...] = ()
+    """The names that a `receive` takes, while it waits."""
+    closes: bool = False
+    """Whether it has closed the inbox. It stays in the document, so whatever removes it opens the inbox again."""
+    reply_to: str = ""
+    """The id of the signal to which its `value` is the reply."""
     error: str = ""
     """The encoded exception with which it ended."""
     caught: bool = False
@@ -152,7 +178,8 @@ class StoredStep:
     @property
     def size(self) -> int:
         """The characters that count toward MAX_STEP_BYTES."""
-        return len(self.value) + len(self.error) + sum(map(len, self.children))
+        value = self.taken.value if self.taken else self.value
+        return len(value) + len(self.error) + sum(map(len, self.children))
 
     def is_settled(self, now: datetime) -> bool:
         """Return whether it has ended without an error, so that no run changes it again."""
@@ -162,15 +189,6 @@ class StoredStep:
     def with_call_value(self, value: str) -> StoredStep:
         """Return the step of a call with its result, and without the fields that it needed only while it waited."""
         return replace(self, value=value, call_id="", children=(), digests=(), group_size=None)
-
-
-@dataclass(frozen=True)
-class Signal:
-    """A named value that was sent to a task. `value` is JSON."""
-
-    signal_id: str
-    name: str
-    value: str
 
 
 @dataclass(frozen=True)
@@ -220,7 +238,7 @@ class Workflow:
     steps: dict[int, StoredStep] = field(default_factory=dict)
     """The steps, by position. Those in pages are missing until `with_pages` has read them."""
     signals: dict[int, Signal] = field(default_factory=dict)
-    """The signals, by position."""
+    """The signals by position, except those that have moved to their steps."""
     received: int = 0
     """How many signals and results of calls the task has received. Writes compare it to detect a new arrival."""
     set_aside: tuple[StoredStep, ...] = ()
@@ -278,6 +296,10 @@ class Workflow:
         stored = {step.key for step in self.steps.values()}
         return [step for step in self.set_aside if step.key not in stored]
 
+    def signal_of(self, step: StoredStep) -> Signal | None:
+        """Return the signal that has ended a step."""
+        return step.taken or (None if step.signal is None else self.signals[step.signal])
+
     def unread_signals(self) -> list[Signal]:
         """Return the signals that no wait has consumed, oldest first."""
         taken = {step.signal for step in self.steps.values()}
@@ -297,14 +319,27 @@ class Recipient:
     revoked: bool
     received: int
     """Its `Workflow.received`."""
+    position: int
+    """The position of its next signal."""
     signals: int
-    """The number of its stored signals."""
+    """The number of its unread signals."""
     size: int
     """The total bytes of their values."""
     has_signal: bool
     """Whether it has already received a signal with the sender's signal id."""
     signal_name: str = ""
     """The name of the signal with the sender's id, if it is still known."""
+    is_closed: bool = False
+    """Whether a `receive` has closed its inbox."""
+    is_undone: bool = False
+    """Whether its undos have begun, so that it never runs again."""
+
+
+class Answer(NamedTuple):
+    """The stored reply to a signal or "", and whether its task can no longer reply."""
+
+    reply: str
+    has_ended: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -369,7 +404,8 @@ def uncounted_size(steps: Mapping[int, StoredStep]) -> int:
 
     They do not count toward MAX_STEP_BYTES, or two results of the largest size would leave no room for a third.
     """
-    return sum(len(steps[position].value) for position in {min(steps), max(steps)}) if steps else 0
+    ends = (steps[position] for position in {min(steps), max(steps)}) if steps else ()
+    return sum(len((step.taken or step).value) for step in ends)
 
 
 def require_room(step: StoredStep, used: int) -> None:

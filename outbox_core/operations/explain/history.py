@@ -223,9 +223,9 @@ def wait_text(wait: WaitSummary) -> str:
     match wait.kind:
         case StepKind.SLEEP:
             return f"sleeping in step {wait.name!r} until {moment(wait.until)}"
-        case StepKind.WAIT_FOR:
+        case StepKind.WAIT_FOR | StepKind.RECEIVE:
             timeout = f"until its timeout at {moment(wait.until)}" if wait.until else "with no timeout"
-            return f"waiting for the signal {wait.name!r}, {timeout}"
+            return f"waiting for the signal {' or '.join(map(repr, wait.signal_names))}, {timeout}"
         case StepKind.CALL:
             count = len(wait.children)
             more = f" and {count - _MAX_CHILDREN} more" if count > _MAX_CHILDREN else ""

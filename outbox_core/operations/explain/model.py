@@ -287,8 +287,9 @@ class SignalSummary:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WaitSummary:
-    """The step in which a task is suspended. `kind` is sleep, wait_for or call, and `children` are a call's tasks.
+    """The step in which a task is suspended. `kind` is sleep, wait_for, receive or call.
 
+    `children` are a call's tasks, and `signal_names` the signals that would end the wait.
     `until` is when the task resumes at the latest, or None if the wait has no timeout.
     If a run has left its path, `held_at` is the place that it reached, and `next_try` is when the task runs again.
     """
@@ -297,6 +298,7 @@ class WaitSummary:
     name: str
     until: datetime | None
     children: tuple[str, ...] = ()
+    signal_names: tuple[str, ...] = ()
     held_at: str = ""
     next_try: datetime | None = None
 

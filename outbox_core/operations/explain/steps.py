@@ -93,21 +93,19 @@ def describe_wait(task: StoredEffect) -> WaitSummary | None:
     if not task.is_suspended:
         return None
     kind, _, name = task.waits_for.partition(":")
+    steps = [step for step in task.steps.values() if f"{step.kind}:{step.name}" == task.waits_for]
+    names = steps[-1].signal_names if steps else []
     wait = WaitSummary(
+        signal_names=tuple(map(one_line, [name] if kind == StepKind.WAIT_FOR else names)),
         kind=one_line(kind),
         name=one_line(name),
         until=None if task.waits_forever else task.not_before,
         children=tuple(one_line(child) for call in task.waiting_calls for child in call.children),
     )
     if task.open_wait and task.open_wait.held_at:
-        return replace(wait, until=_timeout(task), held_at=one_line(task.open_wait.held_at), next_try=task.not_before)
+        timeout = steps[-1].until if steps else None
+        return replace(wait, until=timeout, held_at=one_line(task.open_wait.held_at), next_try=task.not_before)
     return wait
-
-
-def _timeout(task: StoredEffect) -> datetime | None:
-    """Return the time that is stored with the step in which a task waits."""
-    steps = [step for step in task.steps.values() if f"{step.kind}:{step.name}" == task.waits_for]
-    return steps[-1].until if steps else None
 
 
 def describe_patches(task: StoredEffect) -> dict[str, bool]:

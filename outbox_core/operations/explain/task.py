@@ -168,6 +168,7 @@ def _step_reason(effect: StoredEffect) -> str:
         return ""
     remedies: Mapping[str, str] = {
         StepKind.WAIT_FOR: f"{_other_signals(effect)}; send the signal to continue it",
+        StepKind.RECEIVE: f"{_other_signals(effect)}; send such a signal to continue it",
         StepKind.CALL: "; it continues when they have finished",
     }
     return f"it is {wait_text(wait)}{remedies.get(wait.kind, '')}"

@@ -39,6 +39,7 @@ CONTINUED = "replacement unfinished"
 _WAITS: Mapping[str, str] = {
     StepKind.SLEEP: "sleeps in the step",
     StepKind.WAIT_FOR: "waits for the signal",
+    StepKind.RECEIVE: "waits for a signal in the step",
     StepKind.CALL: "waits for the call",
 }
 

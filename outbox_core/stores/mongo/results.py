@@ -20,11 +20,13 @@ from outbox_core.engine.store.results_codec import (
     tasks_filter,
     value_document,
 )
+from outbox_core.engine.workflows.steps import Answer
+from outbox_core.engine.workflows.store.steps_codec import RECEIPT_FIELDS, entries_of, has_receipts, reply_key
 from outbox_core.stores.mongo.matches import MongoMatches
 from outbox_core.tasks.states import NEVER_FINISHED
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
     from datetime import timedelta
 
     from pymongo.database import Database
@@ -61,6 +63,21 @@ class MongoResults:
             readable = [one for one in found if isinstance(one.get("value"), str)]
         return {one["_id"]: StoredValue(one["value"], stored_text(one, "run")) for one in readable}
 
+    def answers(self, asked: Collection[tuple[str, str]]) -> Mapping[tuple[str, str], Answer]:
+        is_asked = {"$in": ["$$this.v.reply_to", {"$literal": [signal_id for _effect_id, signal_id in asked]}]}
+        fields: dict[str, Any] = dict.fromkeys(("state", "outcome", "done_at", "revoked", "undone_by"), True)
+        fields |= dict.fromkeys(RECEIPT_FIELDS, True)
+        fields["replies"] = {"$filter": {"input": entries_of("steps"), "cond": is_asked}}
+        query = {"_id": {"$in": list({effect_id for effect_id, _signal_id in asked})}}
+        with translated():
+            tasks = list(self._database[EFFECTS].find(query, fields, hint=BY_ID, batch_size=len(asked) + 1))
+        replies = {(task["_id"], one["v"]["reply_to"]): one["v"]["value"] for task in tasks for one in task["replies"]}
+        with_receipts = {task["_id"] for task in tasks if has_receipts(task)}
+        if keys := {reply_key(*one): one for one in asked if one[0] in with_receipts}:
+            replies |= {keys[key]: value.text for key, value in self.values(list(keys)).items()}
+        may_reply = {task.effect_id for task in map(StoredEffect, tasks) if _may_reply(task)}
+        return {one: Answer(replies.get(one, ""), one[0] not in may_reply) for one in asked}
+
     def put(self, key: str, text: str, keep: timedelta | None, run: str = "") -> None:
         document = value_document(key, StoredValue(text, run), estimated_now(self._database), keep)
         with translated():
@@ -69,3 +86,9 @@ class MongoResults:
     def delete(self, key: str) -> None:
         with translated():
             self._database[RESULTS].delete_one({"_id": key})
+
+
+def _may_reply(task: StoredEffect) -> bool:
+    """A failed task may be retried, and a revoked one still finishes the step that it is running."""
+    is_open = (task.state != State.DONE or task.is_continued) and not task.undone_by
+    return is_open and (task.state == State.CLAIMED or not task.is_revoked)

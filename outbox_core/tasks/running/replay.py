@@ -42,10 +42,10 @@ _BRANCH_WAIT_S = 2.0
 
 
 class _SilentWriter(StepWriter):
-    def _skip(self, *_args: Any, **_options: Any) -> None:
+    def _skip(self, *_args: Any, **_options: Any) -> Any:
         """Write nothing."""
 
-    write = store_chunks = store_undos = store_sent = _move_steps = _skip
+    write = close_inbox = store_chunks = store_undos = store_sent = _move_steps = _skip
 
 
 class _ReplayChecks(PathChecks):

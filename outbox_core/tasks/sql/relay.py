@@ -357,8 +357,9 @@ def _write(
             added += [(call, stored.merged.get(call.task_id, call.task_id)) for call in new]
             calls = []
         if content is not None:
+            signal = replace(content.signal, at=store.maintenance.estimated_now() - content.age)
             with acting_for(content.own_tenant):
-                send_signal(store, runtime, content.tenant_id, content.task_id, content.signal, opened, is_late=True)
+                send_signal(store, runtime, content.tenant_id, content.task_id, signal, opened, is_late=True)
     return added
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -117,6 +117,9 @@ class TestCalls(SqlCalls, Protocol):
     def collect(self) -> bool:
         """Move the committed rows to the store, and return whether there were any."""
 
+    def settle_all(self) -> None:
+        """Run the calls that are due."""
+
 
 @dataclass(frozen=True, slots=True)
 class SqlSignal:
@@ -126,6 +129,8 @@ class SqlSignal:
     signal: Signal
     tenant_id: str | None
     own_tenant: str
+    age: timedelta = field(default=timedelta(0), compare=False)
+    """How long its row has waited for the relay."""
 
 
 def is_sql_session(session: object) -> bool:
@@ -327,7 +332,9 @@ def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal | Tena
         if version == EVENT_FORMAT:
             return decode_event(content)
         if version in {FORMAT, UNDO_FORMAT}:
-            return _signal(*content["signal"]) if "signal" in content else decode_calls(content["calls"], age)
+            if "signal" in content:
+                return replace(_signal(*content["signal"]), age=age)
+            return decode_calls(content["calls"], age)
     except (
         ValueError,
         TypeError,

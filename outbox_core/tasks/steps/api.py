@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
+from collections.abc import Iterable
 from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
 from functools import partial
@@ -26,7 +27,7 @@ from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt, current_step, running_attempts
 from outbox_core.tasks.sending.undos import require_undo
-from outbox_core.tasks.steps import calling, transactions, waits
+from outbox_core.tasks.steps import calling, replies, transactions, waits
 from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments, Given
 from outbox_core.tasks.steps.async_transaction import transact_async
 from outbox_core.tasks.steps.calls import signature_arguments
@@ -41,10 +42,12 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from datetime import datetime
 
+    from outbox_core.common.ids import Id
     from outbox_core.common.limits import Duration
     from outbox_core.engine.workflows.steps import StepKey
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.steps.log import StepLog
+    from outbox_core.tasks.steps.received import Signal
 
     Awaited = Coroutine[Any, Any, Any]
 
@@ -223,12 +226,41 @@ class Steps(_Steps):
         with self._entered(name, StepKind.WAIT_FOR) as step:
             return waits.wait_for(self._log, step, timeout)
 
-    def call(self, name: str, /, signature: Any, *, propagate: bool = True) -> Any:
+    def receive(
+        self,
+        name: str,
+        signal_names: str | Iterable[str],
+        /,
+        timeout: Duration | datetime | None = None,
+        *,
+        close: bool = False,
+    ) -> Signal | None:
+        """Return the oldest unread signal with one of these names, suspending the task, or None at the timeout.
+
+        `timeout=0` only looks. With `close=True`, a timeout also closes the inbox, so that later signals are refused.
+        """
+        names = _signal_names(name, signal_names, timeout, close=close)
+        with self._entered(name, StepKind.RECEIVE) as step:
+            return waits.receive(self._log, step, names, timeout, close=close)
+
+    def reply(self, signal: Signal | Id, /, value: object = None, *, error: str | None = None) -> None:
+        """Give a JSON value to the `outbox.ask` that has sent a signal. With `error`, that raises AskRefusedError.
+
+        `signal` may also be a signal's id. The first reply to a signal counts.
+        """
+        with _never_retried():
+            name, signal_id = replies.reply_step(signal)
+        with self._entered(name, StepKind.REPLY) as step:
+            replies.reply(self._log, step, signal_id, value, error)
+
+    def call(self, name: str, /, signature: Any, *, propagate: bool = True, wait: bool = True) -> Any:
         """Start a durable signature, suspend the task until it has ended, and return its result or raise its error.
 
         With `propagate=False`, the error of a task, or of each member of a group, is returned in place of its result.
+        With `wait=False`, the signature is started exactly once as an independent call, and its id is returned.
         """
-        with self._entered(name, StepKind.CALL, Given(None, *signature_arguments(signature))) as step:
+        kind = StepKind.CALL if wait else StepKind.START
+        with self._entered(name, kind, Given(None, *signature_arguments(signature))) as step:
             return calling.call(self._log, step, signature, propagate=propagate)
 
 
@@ -267,11 +299,33 @@ class AsyncSteps(_Steps):
         """Like `Steps.wait_for`."""
         return self._tracked(name, StepKind.WAIT_FOR, lambda step: self._after_yielding(waits.wait_for, step, timeout))
 
-    def call(self, name: str, /, signature: Any, *, propagate: bool = True) -> Awaited:
+    def receive(
+        self,
+        name: str,
+        signal_names: str | Iterable[str],
+        /,
+        timeout: Duration | datetime | None = None,
+        *,
+        close: bool = False,
+    ) -> Awaited:
+        """Like `Steps.receive`."""
+        names = _signal_names(name, signal_names, timeout, close=close)
+        receive = partial(waits.receive, names=names, timeout=timeout, close=close)
+        return self._tracked(name, StepKind.RECEIVE, partial(self._after_yielding, receive))
+
+    def reply(self, signal: Signal | Id, /, value: object = None, *, error: str | None = None) -> Awaited:
+        """Like `Steps.reply`."""
+        with _never_retried():
+            name, signal_id = replies.reply_step(signal)
+        reply = partial(replies.reply, signal_id=signal_id, value=value, error=error)
+        return self._tracked(name, StepKind.REPLY, partial(self._unless_ended, reply))
+
+    def call(self, name: str, /, signature: Any, *, propagate: bool = True, wait: bool = True) -> Awaited:
         """Like `Steps.call`."""
         given = Given(None, *signature_arguments(signature))
         call = partial(calling.call, signature=signature, propagate=propagate)
-        return self._tracked(name, StepKind.CALL, partial(self._after_yielding, call), given)
+        kind = StepKind.CALL if wait else StepKind.START
+        return self._tracked(name, kind, partial(self._after_yielding, call), given)
 
     def _tracked(
         self, name: str, kind: StepKind, work: Callable[[StoredStep], Awaited], given: Given | None = None
@@ -429,6 +483,17 @@ def _never_retried() -> Iterator[None]:
 def _require_function(step: StoredStep, function: object) -> None:
     if not callable(function):
         raise InvalidInputError(f"step {step.label!r}: pass the function and its arguments, not the result of a call")
+
+
+def _signal_names(step_name: str, given: object, timeout: object, *, close: bool) -> tuple[str, ...]:
+    with _never_retried():
+        names = given if isinstance(given, Iterable) and not isinstance(given, str) else [given]
+        checked = tuple(dict.fromkeys(require_name(name, "a signal's name") for name in names))
+        if not checked:
+            raise InvalidInputError(f"step {step_name!r}: receive needs at least one signal name")
+        if close and timeout is None:
+            raise InvalidInputError(f"step {step_name!r}: close=True needs a timeout, at which the inbox is closed")
+    return checked
 
 
 def _progress_text(value: object) -> str:

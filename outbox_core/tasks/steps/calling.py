@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from outbox_core.engine.model.outcomes import Postponed, Suspended
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.engine.workflows.chords import task_ids
-from outbox_core.engine.workflows.steps import Wait, wait_target
+from outbox_core.engine.workflows.steps import StepKind, Wait, wait_target
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.steps.call_retries import restart_call
 from outbox_core.tasks.steps.calls import build_call, is_empty, require_durable, start_call
@@ -32,6 +32,8 @@ def call(log: StepLog | EagerLog, step: StoredStep, signature: Any, *, propagate
     require_durable(log.task.app, signature)
     if not isinstance(propagate, bool):
         raise InvalidInputError(f"step {step.label!r}: propagate must be True or False, not {propagate!r:.80}")
+    if step.kind is StepKind.START:
+        return _start_alone(log, step, signature, propagate=propagate)
     if isinstance(log, EagerLog):
         with log.running(step):
             return log.result(log.with_value(step, eager_result(signature))) if propagate else eager_outcomes(signature)
@@ -44,6 +46,23 @@ def call(log: StepLog | EagerLog, step: StoredStep, signature: Any, *, propagate
         log.suspend(step, log.now() + FOREVER)
     if step.error and not step.caught and not propagate:
         step = _record_outcomes(log, step)
+    return log.result(step)
+
+
+def _start_alone(log: StepLog | EagerLog, step: StoredStep, signature: Any, *, propagate: bool) -> Any:
+    """Commit an independent call together with its step, and return its id."""
+    if not propagate:
+        raise InvalidInputError(f"step {step.label!r}: propagate has no meaning with wait=False")
+    if isinstance(log, EagerLog):
+        with log.running(step):
+            return signature.clone().apply().id
+    if not step.has_result:
+        step = transact(
+            log,
+            step,
+            lambda _: log.with_value(step, signature.clone().apply_async().id),
+            is_quick=not signature.subtask_type,
+        )
     return log.result(step)
 
 

@@ -63,6 +63,7 @@ class EagerLog:
         finally:
             with gate.lock:
                 table.note_passed(table.steps.get(key) or replace(step, at=self.now()))
+                table.note_moved(list(table.in_document), ())  # There is no document that could become full.
             gate.leave(kind)
 
     def limited(self, _step: StoredStep, function: Callable[..., Any]) -> Callable[..., Any]:

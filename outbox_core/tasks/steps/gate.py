@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import StepKey
     from outbox_core.errors import ClaimLostError
 
-WAITS = {StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.CALL}
+WAITS = {StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.RECEIVE, StepKind.CALL}
 """The kinds of steps that can suspend their task."""
 
 

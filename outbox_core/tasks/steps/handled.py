@@ -30,6 +30,7 @@ class HandledErrors:
         self._findings = findings
         self._table = table
         self._failures = failures
+        self._last_position = table.next_position - 1
         self._earlier_handlers: list[str] = []
         """The names of the steps for which this run was refused."""
 
@@ -62,7 +63,7 @@ class HandledErrors:
                 detail = f"step {failed.label!r} is retried, although step {harmful[0]!r} has handled its failure"
                 self._findings.fail(Check.HANDLED_STEP_RETRIED, detail)
         if self._run.effect.attempts and steps and table.numbers.branch(with_others=False).is_body:
-            last = steps[max(steps)]
+            last = steps[self._last_position]
             if last.blocks_retry and last.value and table.path.is_unreached(last) and not self.is_harmless(last.name):
                 self._fail([last.name], "it takes another path after a crash")
 

@@ -19,7 +19,7 @@ from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.engine.workflows.paths import place_of_step
-from outbox_core.engine.workflows.steps import Wait, Workflow, wait_target
+from outbox_core.engine.workflows.steps import MAX_ENTRIES, Wait, Workflow, wait_target
 from outbox_core.engine.workflows.store.pages import with_pages
 from outbox_core.errors import InvalidInputError, RetryLater, StrictModeError
 from outbox_core.tasks import framework
@@ -193,6 +193,9 @@ class StepLog:
         stored = table.steps.get(key)
         if sent.has_new_calls and (stored or not sent.has_assumed):
             sent.note_followed(table.positions.get(key, table.next_position))
+            if self.writer.next_record >= MAX_ENTRIES:
+                problem = f"at most {MAX_ENTRIES} steps can follow a call outside steps; make such calls in steps"
+                raise InvalidInputError(f"task {self.task.name}: {problem}")
         self.undos.check_late(key[0])
         self.path_checks.check_step(key, kind, stored)
         self.argument_checks.check_step(key, arguments, stored)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.workflows.paths import OpenWait, Patch, PathChange
-from outbox_core.engine.workflows.steps import MAX_STEPS, Wait, Workflow, wait_target
+from outbox_core.engine.workflows.steps import MAX_ENTRIES, Wait, Workflow, wait_target
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.steps.gate import WAITS
 
@@ -197,8 +197,8 @@ class RunPath:
         The patch `precedes_call` if an earlier run has made a call outside the steps at this place.
         """
         if name not in self._asked:
-            if name not in self._stored_patches and len({*self._asked, *self._stored_patches}) >= MAX_STEPS:
-                raise InvalidInputError(f"a task has at most {MAX_STEPS} patches; give `patched` a constant name")
+            if name not in self._stored_patches and len({*self._asked, *self._stored_patches}) >= MAX_ENTRIES:
+                raise InvalidInputError(f"a task has at most {MAX_ENTRIES} patches; give `patched` a constant name")
             stored = self._stored_patches.get(name)
             self._asked[name] = self.has_caught_up() and not precedes_call if stored is None else stored
         return self._asked[name]

@@ -22,7 +22,6 @@ from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant, tenants_to_search
@@ -36,6 +35,7 @@ from outbox_core.engine.workflows.steps import (
 )
 from outbox_core.errors import (
     AccessDeniedError,
+    CallEndedError,
     ContentionError,
     EffectNotFoundError,
     InvalidInputError,
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from outbox_core.store import Store, TenantStore
 
 
-class CancelledRecipientError(InvalidInputError):
+class CancelledRecipientError(CallEndedError):
     """The task has been revoked, and no worker has ended it yet."""
 
 
@@ -78,7 +78,7 @@ class SignalMethods(OutboxBase):
         tenant: Id | None = None,
         session: object = None,
     ) -> bool | None:
-        """Send a JSON value to a task's `self.step.wait_for(name)`, now or in the current or given transaction.
+        """Send a JSON value to a task's `self.step.wait_for` or `receive`, now or in the current or given transaction.
 
         ```python
         result = fulfil.delay(17)
@@ -87,7 +87,7 @@ class SignalMethods(OutboxBase):
 
         A repeated `signal_id` adds nothing. `tenant` is needed if several have this task id, or if a named tenant's
         task signals an id that another named tenant has chosen. Raises EffectNotFoundError for an unknown task, and
-        InvalidInputError for a finished or cancelled one.
+        CallEndedError for one that has ended or closed its inbox. A failed task keeps the signal for its retry.
 
         Returns True if the task has this signal, and False if a different one with its `signal_id` came first.
         Returns None if that is not known, as for a new signal in a transaction. When a task sends a signal to a call
@@ -163,7 +163,7 @@ class SignalMethods(OutboxBase):
                 enqueue_tasks(self.store, self.runtime, [delivery])
                 return None
             case Waits.AFTER_FAILURE:
-                raise InvalidInputError(f"task {sent.task_id} was {unstored.waits}, so it takes no signals")
+                raise CallEndedError(f"task {sent.task_id} was {unstored.waits}, so it takes no signals")
             case _:
                 advice = "signal it in the same transaction, or later"
                 raise EffectNotFoundError(f"task {sent.task_id} is {unstored.waits}; {advice}")
@@ -215,7 +215,7 @@ def send_signal(
 
     def send() -> bool | None:
         try:
-            recipient = _find(store, tenant_id, task_id, signal.signal_id, within)
+            recipient = find_recipient(store, tenant_id, task_id, signal.signal_id, within)
         except EffectNotFoundError:
             if is_late and _send_to_canvas(store, runtime, tenant_id, task_id, signal, within):
                 return None
@@ -236,6 +236,8 @@ def send_signal(
             hint_queue(runtime.hints, recipient.tenant_id, recipient.queue)
             return True
         is_duplicate = enqueue_tasks(store, runtime, [_delivery_to(recipient, signal)], within)
+        if within is None:
+            _keep_inbox_open(store, recipient, signal)
         if is_duplicate and (first := _accepted(tenant, recipient, signal, within)):
             return check_duplicate(*first)
         return None  # Another signal with its id may still be delivered before it.
@@ -243,6 +245,14 @@ def send_signal(
     if within is not None:
         return send()
     return retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), send)
+
+
+def _keep_inbox_open(store: Store, recipient: Recipient, signal: Signal) -> None:
+    """Keep a run that has not seen a signal's stored delivery from closing the inbox, or raise if it has done so."""
+    while not (recipient.has_signal or store.tenant(recipient.tenant_id).effects.keep_inbox_open(recipient)):
+        recipient = find_recipient(store, recipient.tenant_id, recipient.task_id, signal.signal_id, None)
+        if recipient.is_closed and not recipient.has_signal:
+            _require_unfinished(recipient)
 
 
 def _send_to_canvas(
@@ -303,6 +313,8 @@ def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Sig
     if recipient is not None and recipient.has_signal:
         _check_duplicate(checks, signal, *_received(store, recipient, signal), is_late=True)
         return True
+    if recipient is not None and recipient.is_closed:  # The delivery fails, so that an operator sees the signal.
+        raise CallEndedError(f"task {task_id} closed its inbox before the signal {signal.name!r} was committed")
     if recipient is None or not recipient.open:
         return False
     _require_room(recipient, signal)
@@ -315,7 +327,7 @@ def undelivered_signals(store: TenantStore, task_id: str) -> int:
     return store.effects.count_in_key(_delivery_key(task_id).name)
 
 
-def _find(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:
+def find_recipient(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:
     """Find a task in the given tenant, or else in the first of those that the sender may mean."""
     for searched in tenants_to_search(task_id, tenant_id):
         if recipient := _find_in(store, searched, task_id, signal_id, within):
@@ -345,9 +357,11 @@ def _find_in(store: Store, tenant_id: str | None, task_id: str, signal_id: str, 
 
 def _require_unfinished(recipient: Recipient) -> None:
     if not recipient.open:
-        raise InvalidInputError(f"task {recipient.task_id} has finished, so it takes no signals")
-    if recipient.state == State.FAILED:
-        raise InvalidInputError(f"task {recipient.task_id} has failed; retry it before you send a signal")
+        raise CallEndedError(f"task {recipient.task_id} has finished, so it takes no signals")
+    if recipient.is_closed:
+        raise CallEndedError(f"task {recipient.task_id} has closed its inbox, so it takes no signals")
+    if recipient.is_undone:
+        raise CallEndedError(f"task {recipient.task_id} has failed and was undone, so it takes no signals")
     if recipient.revoked:
         raise CancelledRecipientError(f"task {recipient.task_id} has been cancelled, so it takes no signals")
 
@@ -356,7 +370,8 @@ def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) ->
     size = recipient.size + len(signal.value.encode())
     if recipient.signals + undelivered >= MAX_SIGNALS or size > MAX_SIGNAL_BYTES:
         raise InvalidInputError(
-            f"task {recipient.task_id} takes at most {MAX_SIGNALS} signals, with {MAX_SIGNAL_BYTES} bytes of values"
+            f"task {recipient.task_id} takes at most {MAX_SIGNALS} signals that it has not read, "
+            f"with {MAX_SIGNAL_BYTES} bytes of values"
         )
 
 
@@ -371,11 +386,12 @@ def _delivery_to(recipient: Recipient, signal: Signal) -> NewTask:
 
 def _delivery(tenant_id: str, task_id: str, queue: str, signal: Signal) -> NewTask:
     """Return the call that delivers a signal. Its key keeps the order of a task's signals."""
+    sent = {"sent_at": signal.at.isoformat()} if signal.at else None  # A fifth argument would unmask the value.
     return NewTask(
         tenant_id=tenant_id,
         task_id=_delivery_prefix(task_id) + _digest(signal.signal_id),
         bot_id=DELIVER,
-        message=plain_message(task_id, signal.signal_id, signal.name, signal.value),
+        message=plain_message(task_id, signal.signal_id, signal.name, signal.value, headers=sent),
         queue=StoredQueue.parse(queue).name,
         key=_delivery_key(task_id),
     )

@@ -7,7 +7,15 @@ import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.engine.workflows.steps import MAX_RESULT_BYTES, MAX_STEPS, StepKind, StoredStep
+from outbox_core.engine.workflows.steps import (
+    MAX_ENTRIES,
+    MAX_RESULT_BYTES,
+    MAX_SIGNAL_BYTES,
+    MAX_SIGNALS,
+    MAX_STEPS,
+    StepKind,
+    StoredStep,
+)
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.display import hidden_in_step
@@ -16,11 +24,11 @@ from outbox_core.tasks.steps.outcomes import decode_result
 from outbox_core.tasks.steps.values import encode_result
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Container, Iterable, Mapping
     from datetime import datetime
 
     from outbox_core.engine.workflows.pages import Ranges
-    from outbox_core.engine.workflows.steps import StepKey, Workflow
+    from outbox_core.engine.workflows.steps import Signal, StepKey, Workflow
     from outbox_core.tasks.steps.arguments import Arguments
     from outbox_core.tasks.steps.gate import RunGate
     from outbox_core.tasks.steps.options import StepOptions
@@ -67,7 +75,8 @@ class StepTable:
         self.size = sum(step.size for step in (*in_document.values(), *kept))
         """The size of the steps that are not in pages."""
         self._paged_size = sum(step.size for step in self.steps.values()) - self.size
-        self._taken = {step.signal for step in self.steps.values()}
+        taken = {step.signal for step in in_document.values()}
+        self._unread = {at: signal for at, signal in sorted(workflow.signals.items()) if at not in taken}
         self.passed = 0
         """The number of steps that have given their value or their error to the task."""
         self._passed_at: datetime | None = None
@@ -91,6 +100,11 @@ class StepTable:
         self._known.add(key)
         step = self.steps.get(key)
         if step is None:
+            if len(self.in_document) >= MAX_ENTRIES:
+                raise InvalidInputError(
+                    f"task {self._task.name}: a task has at most {MAX_ENTRIES} steps that have failed or are in "
+                    "`except` blocks; continue with self.replace after them"
+                )
             now = self._now()
             return StoredStep(
                 name=key[0],
@@ -122,14 +136,30 @@ class StepTable:
             moment = self._passed_at or self.path.first_run_at(started_at)
         return moment.replace(microsecond=moment.microsecond // 1_000 * 1_000)  # As it is stored.
 
-    def take_signal(self, step: StoredStep) -> StoredStep | None:
-        """Return a wait as ended by the next signal of its name, or None if there is none."""
+    def take_signal(self, step: StoredStep, names: Container[str], deadline: datetime | None) -> StoredStep | None:
+        """Return a wait as ended by the oldest unread signal with one of the names that was in time, or else None.
+
+        The signal moves to its step, and later with it to a page. That of a `wait_for` stays while the task is within
+        the limits of release 0.8.0, so that its workers can still run the task.
+        """
         with self._gate.lock:
-            for position, signal in sorted(self.workflow.signals.items()):
-                if signal.name == step.name and position not in self._taken:
-                    self._taken.add(position)
-                    return replace(step, signal=position, at=self._now())
+            for position, signal in self._unread.items():
+                if signal.name in names and not (deadline and signal.at and signal.at > deadline):
+                    del self._unread[position]
+                    moves = step.kind is StepKind.RECEIVE or not self._has_room_for(signal)
+                    return replace(step, signal=position, taken=signal if moves else None, at=self._now())
         return None
+
+    def _has_room_for(self, signal: Signal) -> bool:
+        staying = (step.signal for step in self.in_document.values() if step.signal is not None and not step.taken)
+        sizes = [len(signal.value), *(len(self.workflow.signals[position].value) for position in staying)]
+        return len(sizes) <= MAX_SIGNALS and sum(sizes) <= MAX_SIGNAL_BYTES
+
+    @property
+    def has_closed_inbox(self) -> bool:
+        """Whether a `receive` has closed the inbox, so that no signal can arrive."""
+        with self._gate.lock:
+            return any(step.closes for step in self.in_document.values())
 
     # Positions and sizes
 
@@ -180,8 +210,8 @@ class StepTable:
 
     def value_of(self, step: StoredStep) -> Any:
         """Return the value of a step, or of the signal that it has taken. A large one is read from its chunks."""
-        if step.signal is not None:
-            return json.loads(self.workflow.signals[step.signal].value)
+        if step.signal is not None and (signal := self.workflow.signal_of(step)):
+            return json.loads(signal.value)
         value, notes = decode_result(self._task.app, self._task.serializer, step.value)
         if (options := self.options.get(step.key)) and options.result_type:
             return self._typed(options.result_type.load, step.label, value, notes)

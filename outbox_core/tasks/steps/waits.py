@@ -1,17 +1,20 @@
-"""`step.sleep` and `step.wait_for`. Each is stored when it begins, and suspends the task until it can end.
+"""`step.sleep`, `wait_for` and `receive`. A wait that cannot end yet is stored, and suspends the task.
 
 `step.call` also waits; see `calling.py`.
 """
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from outbox_core.common.limits import as_duration
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import StepTimeoutError
 from outbox_core.tasks.steps.eager import EagerLog
+from outbox_core.tasks.steps.received import Signal
 from outbox_core.tasks.steps.signalling import undelivered_signals
 
 if TYPE_CHECKING:
@@ -26,31 +29,85 @@ _DELIVERY_CHECK = timedelta(seconds=1)
 def sleep(log: StepLog | EagerLog, step: StoredStep, duration: Duration | datetime) -> None:
     """End the run until the sleep is over. An eager call skips it, as Celery skips its countdown."""
     if step.until is None:
-        step = _begin(log, step, _moment(step, duration))
+        step = _begin(log, replace(step, until=_moment(step, duration)))
     if not isinstance(log, EagerLog) and step.until and step.until > log.now():
         log.suspend(step, step.until)
 
 
 def wait_for(log: StepLog | EagerLog, step: StoredStep, timeout: Duration | datetime | None) -> Any:
-    """Return the value of the next signal of the step's name, or end the run. An eager call times out at once."""
+    """Return the value of the next signal of the step's name, even a late one, or raise StepTimeoutError."""
+    if not step.has_result:
+        step = _await_signal(log, step, (step.name,), timeout, takes_late=True)
     if step.has_result:
         return log.result(step)
-    if not isinstance(log, EagerLog) and (signalled := log.table.take_signal(step)):
-        return log.result(log.writer.record(signalled))
     if step.key not in log.table.steps:
-        step = _begin(log, step, None if timeout is None else _moment(step, timeout))
-    if not isinstance(log, EagerLog):
-        if step.until is None or step.until > log.now():
-            log.suspend(step, step.until or log.now() + FOREVER)
-        if _may_have_unseen_signal(log):
-            log.suspend(step, log.now() + _DELIVERY_CHECK)
+        step = _begin(log, step)
     with log.running(step):
         raise StepTimeoutError(f"no signal {step.name!r} arrived in time")
 
 
-def _begin(log: StepLog | EagerLog, step: StoredStep, until: datetime | None) -> StoredStep:
+def receive(
+    log: StepLog | EagerLog,
+    step: StoredStep,
+    names: tuple[str, ...],
+    timeout: Duration | datetime | None,
+    *,
+    close: bool,
+) -> Signal | None:
+    """Return the oldest signal with one of the names, or None. With `close`, a late one counts, or it would be lost."""
+    if not step.has_result:
+        step = _await_signal(log, step, names, timeout, takes_late=close)
+    if not (step.has_result or isinstance(log, EagerLog)):
+        closes = close and not log.table.has_closed_inbox
+        ended = replace(log.with_value(step, None), closes=closes)
+        if not closes:
+            log.writer.record(ended)
+        elif not log.writer.close_inbox(ended):
+            _suspend(log, step, names, log.now())
+    signal = log.table.workflow.signal_of(step)
+    return None if signal is None else Signal(signal.name, json.loads(signal.value), signal.signal_id, signal.at)
+
+
+def _await_signal(
+    log: StepLog | EagerLog,
+    step: StoredStep,
+    names: tuple[str, ...],
+    timeout: Duration | datetime | None,
+    *,
+    takes_late: bool,
+) -> StoredStep:
+    """Return a wait as ended by a signal, or without a result if its time is over. Otherwise end the run."""
+    is_new = step.key not in log.table.steps
+    if is_new and timeout is not None:
+        step = replace(step, until=_moment(step, timeout))
+    if isinstance(log, EagerLog):
+        return step
+    step = replace(step, signal_names=())
+    # A wait whose time is counted from now, or that only looks, takes every signal that its run can see.
+    has_deadline = not takes_late and (isinstance(timeout, datetime) or not (is_new or step.until == step.began))
+    if taken := log.table.take_signal(step, names, step.until if has_deadline else None):
+        log.writer.require_room(taken)
+        return log.writer.record(taken)
+    now = log.now()
+    if log.table.has_closed_inbox:
+        return replace(step, until=min(step.until or now, now))
+    if step.until is None or step.until > now:
+        _suspend(log, step, names, step.until or now + FOREVER)
+    if _may_have_unseen_signal(log):
+        _suspend(log, step, names, now + _DELIVERY_CHECK)
+    return step
+
+
+def _suspend(log: StepLog, step: StoredStep, names: tuple[str, ...], until: datetime) -> NoReturn:
+    stored = log.table.steps.get(step.key)
+    step = replace(step, signal_names=names if step.kind is StepKind.RECEIVE else ())
+    if stored is None or stored.signal_names != step.signal_names:
+        _begin(log, step)
+    log.suspend(step, until)
+
+
+def _begin(log: StepLog | EagerLog, step: StoredStep) -> StoredStep:
     """Store a new wait with its end, so that later runs do not start it again."""
-    step = replace(step, until=until)
     if isinstance(log, EagerLog):
         log.table.note_stored(step)
         return step

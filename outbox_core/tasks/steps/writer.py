@@ -66,7 +66,8 @@ class StepWriter:
         self._writing = threading.Lock()
         """Makes a parallel step wait for a write that must precede it too. Take it before the gate's lock."""
         self._storing_large = threading.Lock()
-        self._next_record = max(table.workflow.sent, default=-1) + 1
+        self.next_record = max(table.workflow.sent, default=-1) + 1
+        """The number of the next record of calls outside steps."""
         self.progress = ""
         """The JSON that the task has last passed to `set_progress` in this run."""
         self._stored_progress = table.workflow.progress
@@ -121,6 +122,21 @@ class StepWriter:
             position = self._table.position_of(step)
             path = self._table.path.change_with(step, run.now())
         run.store.effects.record_step(run.claim, position, step, transaction, lease_ends, path=path)
+
+    def close_inbox(self, step: StoredStep) -> bool:
+        """Store a step that closes the inbox, and return True, unless something has arrived since the claim."""
+        run = self._run
+        self.flush()
+        self._output.flush()
+        with self._gate.lock:
+            position = self._table.position_of(step)
+            path = self._table.path.change_with(step, run.now())
+        received = self._table.workflow.received
+        if is_closed := self.patiently(
+            partial(run.store.effects.close_inbox, run.claim, position, step, received, path)
+        ):
+            self.note_stored(step)
+        return is_closed
 
     def note_stored(self, step: StoredStep) -> None:
         """Note that the write of a step has committed."""
@@ -204,8 +220,8 @@ class StepWriter:
                 if len(text) > _INLINE_CHARS:
                     chunks.append(new_chunk(self._run.effect.tenant_id, text))
                     record = SentRecord(position, chunk_id=chunks[-1].chunk_id)
-                records[self._next_record] = record
-                self._next_record += 1
+                records[self.next_record] = record
+                self.next_record += 1
             if chunks:
                 self.store_chunks(chunks)
             if records:

@@ -42,8 +42,8 @@ class UndoSignatures:
             return None
         if step.value:
             return self._decoded(step.value)
-        if step.signal is not None:
-            return json.loads(self._workflow.signals[step.signal].value)
+        if signal := self._workflow.signal_of(step):
+            return json.loads(signal.value)
         return self._late_result(step.chord_id) if step.chord_id else None
 
     def _late_result(self, chord_id: str) -> Any:

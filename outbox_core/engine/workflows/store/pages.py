@@ -71,6 +71,7 @@ def _memory_of(page_id: str, page: Page) -> int:
     for position, step in page.items():
         objects += [position, step, step.key, vars(step), *step.children, *step.digests]
         objects += [value for value in vars(step).values() if value]
+        objects += [vars(step.taken), *vars(step.taken).values()] if step.taken else []
     return sum(map(sys.getsizeof, objects))
 
 

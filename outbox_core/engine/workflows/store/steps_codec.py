@@ -37,6 +37,11 @@ PAGED_FIELD = "consume_marked"
 PAGED: Final = "has pages"
 """The value of that field in a task with pages. In a launch, the field is a boolean."""
 
+MOVES_SIGNALS = "moves_signals"
+"""The field that says that steps hold signals or replies. The number of signals is then no longer a free position."""
+
+RECEIPT_FIELDS = ("replacement", MOVES_SIGNALS, PAGED_FIELD)
+
 WOKEN = "woken"
 """The field that changes when a signal or a call's result makes a task due.
 
@@ -61,7 +66,7 @@ def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
     workflow = _adapter().validate_python({name: document[name] for name in WORKFLOW_FIELDS if name in document})
     if document.get("received") != (workflow.received or None):  # Updates compare the stored value.
         raise ValueError("received is not a positive number")
-    if any(step.signal is not None and step.signal not in workflow.signals for step in workflow.steps.values()):
+    if not {step.signal for step in workflow.steps.values() if not step.taken} <= {None, *workflow.signals}:
         raise ValueError("a step has taken a signal that is not stored")
     return replace(workflow, open_wait=read_open_wait(document))
 
@@ -76,6 +81,10 @@ def step_update(
     """
     fields: dict[str, Any] = {f"steps.{position}": step_document(step), "attempts": 0}
     fields |= _group_fields(position, step)
+    if step.taken:
+        fields[f"signals.{step.signal}"] = None
+    if step.taken or step.reply_to:
+        fields[MOVES_SIGNALS] = True
     if path is not None:
         fields |= path_values(path)
     if retries and step.is_progress:
@@ -141,15 +150,18 @@ def delivery_update(
     entry: dict[str, Any]
     large: dict[str, Any] = {}
     if isinstance(item, Signal):
-        entry = {f"signals.{position}": {"$literal": dict(vars(item))}}
-        target = wait_target(StepKind.WAIT_FOR, item.name)
+        stored = {name: {"$literal": value} for name, value in signal_document(item).items()}
+        entry = {f"signals.{position}": {"at": "$$NOW", **stored}}
+        is_awaited = {"$eq": ["$waits_for", {"$literal": wait_target(StepKind.WAIT_FOR, item.name)}]}
+        receiving = wait_target(StepKind.RECEIVE, "")  # Any signal resumes such a task, whose run then looks.
+        is_receiving = {"$and": [{"$gt": ["$waits_for", receiving]}, {"$lt": ["$waits_for", f"{StepKind.RECEIVE};"]}]}
+        waits: dict[str, Any] = {"$or": [is_awaited, is_receiving]}
     else:
         entry = {f"steps.{position}": {"$literal": step_document(item)}}
-        target = wait_target(item.kind, item.name)
+        waits = {"$eq": ["$waits_for", {"$literal": wait_target(item.kind, item.name)}]}
         if ids := chunk_ids(item.value):
             queue = str(StoredQueue.parse(queue).large)
             large = {"queue": {"$literal": queue}, "chunks": with_chunks(ids)}
-    waits = {"$eq": ["$waits_for", {"$literal": target}]}
     fields = {
         **large,
         "received": received + 1,
@@ -163,8 +175,8 @@ def delivery_update(
     return [{"$set": {**fields, **dict.fromkeys(entry, "$$REMOVE")}}, {"$set": entry}]
 
 
-def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[Signal]]:
-    """Return the fields that a replacement inherits with a task's id, and the signals that the task has consumed.
+def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[StoredStep]]:
+    """Return the fields that a replacement inherits with a task's id, and the task's steps, each with its signal.
 
     The fields include the progress, the unread signals and the undos.
     """
@@ -182,15 +194,34 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
     if workflow is None or not workflow.received:
         return fields, []
     remaining = workflow.unread_signals()
-    fields["signals"] = {str(position): dict(vars(signal)) for position, signal in enumerate(remaining)}
+    fields["signals"] = {str(position): signal_document(signal) for position, signal in enumerate(remaining)}
     fields["received"] = workflow.received + 1  # A sender that read the old positions must read again.
-    unread = set(remaining)
-    return fields, [signal for signal in workflow.signals.values() if signal not in unread]
+    return fields, [replace(step, taken=workflow.signal_of(step)) for step in workflow.steps.values()]
 
 
 def signal_receipt_key(effect_id: str, signal_id: str) -> str:
-    """Return the key of the receipt which records that a task consumed a signal before it was replaced."""
+    """Return the key of the receipt which records that a task has taken a signal that its document lacks."""
     return f"outbox-signal-{effect_id}|{signal_id}"
+
+
+def reply_key(effect_id: str, signal_id: str) -> str:
+    """Return the key of a reply whose step has left the task's document."""
+    return f"outbox-reply-{effect_id}|{signal_id}"
+
+
+def has_receipts(task: Mapping[str, Any]) -> bool:
+    """Return whether signals or replies may have left a task's document, given its RECEIPT_FIELDS."""
+    return bool(task.get("replacement") or (task.get(MOVES_SIGNALS) and task.get(PAGED_FIELD)))
+
+
+def entries_of(field: str) -> dict[str, Any]:
+    """Return the expression for the keys and values of `steps` or `signals`."""
+    return {"$objectToArray": {"$cond": [{"$eq": [{"$type": f"${field}"}, "object"]}, f"${field}", {}]}}
+
+
+def signal_document(signal: Signal) -> dict[str, Any]:
+    """Return the stored form of a signal."""
+    return {name: value for name, value in vars(signal).items() if value is not None}
 
 
 def step_document(step: StoredStep) -> dict[str, Any]:
@@ -199,6 +230,10 @@ def step_document(step: StoredStep) -> dict[str, Any]:
     document["kind"] = step.kind.value
     if step.signal is not None:
         document["signal"] = step.signal
+    if step.taken:
+        document["taken"] = signal_document(step.taken)
+    if step.signal_names:
+        document["signal_names"] = list(step.signal_names)
     if step.children:
         document["children"] = list(step.children)
     if step.digests:

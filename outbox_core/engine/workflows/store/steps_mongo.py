@@ -10,6 +10,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from pymongo import UpdateOne
+
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model import states
@@ -28,18 +30,24 @@ from outbox_core.engine.store.transitions_codec import edge_filter
 from outbox_core.engine.workflows.steps import MAX_SIGNALS, Caller, Recipient, RevokedError, Workflow
 from outbox_core.engine.workflows.store.steps_codec import (
     CONTINUED,
+    MOVES_SIGNALS,
+    RECEIPT_FIELDS,
     WORKFLOW_FIELDS,
     continuing_fields,
     decode_workflow,
     delivery_update,
+    entries_of,
+    has_receipts,
     page_update,
+    reply_key,
+    signal_document,
     signal_receipt_key,
     step_update,
 )
 from outbox_core.errors import ClaimLostError, InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
@@ -48,7 +56,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.steps import SentRecord, Signal, StoredStep
 
-INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "replacement", "revoked")
+INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "revoked", "undone_by", *RECEIPT_FIELDS)
 
 
 class StepWrites(EffectCollections):
@@ -67,10 +75,26 @@ class StepWrites(EffectCollections):
         retries = claim.effects[0].call.retries if claim.effects[0].call else 0
         self._write_in_run(claim, step_update(position, step, retries, lease_ends, path), transaction)
 
+    def close_inbox(self, claim: Claim, position: int, step: StoredStep, received: int, path: PathChange) -> bool:
+        effect = claim.effects[0]
+        update = step_update(position, step, effect.call.retries if effect.call else 0, None, path)
+        update["$set"]["received"] = received + 1  # A sender that has read the open inbox must read it again.
+        query = edge_filter(states.RENEW, self._tenant, [effect.effect_id], claim.claim_id)
+        return self._update({**query, "revoked": {"$ne": True}, "received": received or None}, update)
+
+    def keep_inbox_open(self, recipient: Recipient) -> bool:
+        query = {**self._task(recipient.task_id), "received": recipient.received or None}
+        return self._update(query, {"$set": {"received": recipient.received + 1}})
+
+    def give_back_signals(self, transaction: Transaction, task_id: str, signals: Mapping[int, Signal]) -> None:
+        fields = {f"signals.{position}": signal_document(signal) for position, signal in signals.items()}
+        self._update(self._task(task_id), {"$set": fields}, transaction)
+
     def list_chunks(self, claim: Claim, chunk_ids: Sequence[str]) -> None:
         self._write_in_run(claim, [{"$set": {"chunks": with_chunks(list(chunk_ids))}}])
 
-    def record_page(self, claim: Claim, moved: Collection[int], ranges: Ranges) -> None:
+    def record_page(self, claim: Claim, moved: Mapping[int, StoredStep], ranges: Ranges) -> None:
+        self._store_receipts(self._tenant, claim.effects[0].effect_id, moved.values(), None)
         self._write_in_run(claim, page_update(moved, ranges, claim.effects[0].queue))
 
     def record_progress(self, claim: Claim, text: str) -> None:
@@ -101,28 +125,34 @@ class StepWrites(EffectCollections):
         is_count = type(received) is int and (received > 0 or "received" not in task)  # Updates compare it.
         if task.get("is_damaged") or not is_count:
             raise InvalidInputError(f"the stored task {task_id} is malformed: its signals cannot be read")
-        names = task["signal_names"]
-        if signal_id and task.get("replacement") and not names:
+        names = [*task["signal_names"], *task["taken_names"]]
+        if signal_id and not names and has_receipts(task):
             query = {"_id": {"$in": [signal_receipt_key(task["_id"], signal_id)]}}
             names = [receipt.get("value") for receipt in self._find(RESULTS, query, ["value"], hint=[("_id", 1)])]
+        stored = StoredEffect(task)
+        taken = set(map(str, task["taken"]))
+        unread = [one["size"] for one in task["sizes"] if one["position"] not in taken]
         return Recipient(
             tenant_id=self._tenant,
             task_id=task_id,
             state=stored_text(task, "state"),
             queue=stored_text(task, "queue"),
-            open=task.get("state") != State.DONE or StoredEffect(task).is_continued,
-            revoked=StoredEffect(task).is_revoked,
+            open=task.get("state") != State.DONE or stored.is_continued,
+            revoked=stored.is_revoked,
             received=received,
-            signals=task["signal_count"],
-            size=task["signal_bytes"],
+            position=received if task.get(MOVES_SIGNALS) else len(task["sizes"]),
+            signals=len(unread),
+            size=sum(unread),
             has_signal=bool(names),
             signal_name=next((name for name in names if isinstance(name, str)), ""),
+            is_closed=any(task["closes"]) and not stored.is_continued,
+            is_undone=bool(stored.undone_by),
         )
 
     def deliver(self, recipient: Recipient, signal: Signal) -> bool:
         query = {**self._task(recipient.task_id), "received": recipient.received or None}
         query["$or"] = [{"state": {"$ne": State.DONE.value}}, CONTINUED]
-        return self._update(query, delivery_update(recipient.queue, recipient.received, recipient.signals, signal))
+        return self._update(query, delivery_update(recipient.queue, recipient.received, recipient.position, signal))
 
     def caller(self, task_id: str) -> Caller | None:
         found = self._read(self._task(task_id), ["state", "queue", "claim_id", "members", "revoked", *WORKFLOW_FIELDS])
@@ -181,31 +211,48 @@ class StepWrites(EffectCollections):
     def _continued(
         self, replaced: Mapping[str, Any], successor: Mapping[str, Any], transaction: Transaction | None
     ) -> dict[str, Any]:
-        """Return the document that takes over a replaced task's id.
-
-        It also stores a receipt for each signal that the task has consumed, so that a repeated signal is recognized.
-        """
-        fields, taken = continuing_fields(replaced)
-        names = {
-            signal_receipt_key(replaced["_id"], signal.signal_id): StoredValue(signal.name, "") for signal in taken
-        }
-        receipts = [value_document(key, name, successor["created_at"], DONE_TTL) for key, name in names.items()]
-        self._set_in(transaction, RESULTS, [{**one, "tenant_id": replaced["tenant_id"]} for one in receipts])
+        """Return the document that takes over a replaced task's id."""
+        fields, steps = continuing_fields(replaced)
+        self._store_receipts(replaced["tenant_id"], replaced["_id"], steps, transaction)
         return {**successor, **fields}
+
+    def _store_receipts(
+        self, tenant_id: str, effect_id: str, steps: Iterable[StoredStep], transaction: Transaction | None
+    ) -> None:
+        """Keep the signals' ids and the replies of steps that are about to leave a task's document."""
+        writes = []
+        for step in steps:
+            if step.taken:
+                key, text, operator = signal_receipt_key(effect_id, step.taken.signal_id), step.taken.name, "$set"
+            elif step.reply_to:  # The first reply counts.
+                key, text, operator = reply_key(effect_id, step.reply_to), step.value, "$setOnInsert"
+            else:
+                continue
+            receipt = value_document(key, StoredValue(text, ""), self._now(), DONE_TTL)
+            writes.append(UpdateOne({"_id": key, "tenant_id": tenant_id}, {operator: receipt}, upsert=True, hint=BY_ID))
+        if writes:
+            with translated():
+                self._in(transaction, RESULTS).bulk_write(writes, session=session_of(transaction))
 
     def _read_inbox(
         self, query: Mapping[str, Any], signal_id: str, transaction: Transaction | None
     ) -> Mapping[str, Any] | None:
-        """Return a task's INBOX_FIELDS, the count and size of its signals, and the `signal_names` with this id."""
-        signals = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$signals"}, "object"]}, "$signals", {}]}}
+        """Return a task's INBOX_FIELDS, and what `recipient` needs of its signals and steps, without their values."""
+        signals, steps = entries_of("signals"), entries_of("steps")
         size = {"$strLenBytes": {"$convert": {"input": "$$this.v.value", "to": "string", "onError": "", "onNull": ""}}}
-        with_id = {"$filter": {"input": signals, "cond": {"$eq": ["$$this.v.signal_id", {"$literal": signal_id}]}}}
+
+        def names_with_id(entries: object, signal: str) -> dict[str, Any]:
+            with_id = {"$filter": {"input": entries, "cond": {"$eq": [f"{signal}.signal_id", {"$literal": signal_id}]}}}
+            return {"$map": {"input": with_id, "in": f"{signal}.name"}}
+
         fields = {
             **dict.fromkeys(INBOX_FIELDS, True),
             "is_damaged": {"$not": {"$in": [{"$type": "$signals"}, ["object", "missing"]]}},
-            "signal_count": {"$size": signals},
-            "signal_bytes": {"$sum": {"$map": {"input": signals, "in": size}}},
-            "signal_names": {"$map": {"input": with_id, "in": "$$this.v.name"}},
+            "sizes": {"$map": {"input": signals, "in": {"position": "$$this.k", "size": size}}},
+            "taken": {"$map": {"input": steps, "in": "$$this.v.signal"}},
+            "closes": {"$map": {"input": steps, "in": "$$this.v.closes"}},
+            "signal_names": names_with_id(signals, "$$this.v"),
+            "taken_names": names_with_id(steps, "$$this.v.taken"),
         }
         effects = self._in(transaction, EFFECTS)
         with translated():

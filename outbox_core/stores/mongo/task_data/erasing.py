@@ -24,6 +24,7 @@ from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
 from outbox_core.engine.store.results_codec import RESULTS, result_key
 from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update
+from outbox_core.engine.workflows.store.steps_codec import reply_key
 from outbox_core.stores.codec.erasure import DONE_BUILT_IN, ERASED_MESSAGE, WITH_MESSAGE
 from outbox_core.stores.codec.output import OUTPUT
 from outbox_core.stores.mongo.output import erase_output
@@ -112,6 +113,8 @@ class ErasingTasks(NeededTasks):
             "run": {"$regex": of_tenant(self._tenant) + "|^$"},
         }
         self._database[RESULTS].delete_many(query, session=transaction.session)
+        if replies := [prefix_range(reply_key(row.effect_id, "")) for row in rows if row.has_received]:
+            self._database[RESULTS].delete_many({"$or": replies}, session=transaction.session)
 
     def _delete_key_counters(self, rows: Sequence[StoredEffect], transaction: Transaction) -> None:
         """A counter begins again at the time in microseconds, so one that is behind that time is not needed."""

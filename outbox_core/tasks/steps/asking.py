@@ -1,0 +1,161 @@
+"""`outbox.ask`: send a signal, and wait for the workflow's reply. All open asks of a process are read together."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from contextvars import Context
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import Id, as_id, task_key
+from outbox_core.common.limits import as_duration
+from outbox_core.common.times import real_monotonic
+from outbox_core.errors import (
+    AskRefusedError,
+    CallEndedError,
+    EffectNotFoundError,
+    InvalidInputError,
+    NoReplyYetError,
+    TransientError,
+)
+from outbox_core.tasks import framework
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
+from outbox_core.tasks.sending.joining import transaction_of
+from outbox_core.tasks.steps.signalling import SignalMethods, find_recipient
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+    from outbox_core.common.limits import Duration
+    from outbox_core.engine.workflows.steps import Recipient
+
+_FIRST_POLL_S = 0.01
+_LONGEST_POLL_S = 0.5
+_POLLS_PER_AGE = 4
+
+
+class AskMethods(SignalMethods):
+    """Sends signals that are answered."""
+
+    def ask(
+        self,
+        task_id: Id,
+        name: str,
+        value: object = None,
+        *,
+        timeout: Duration = 30,
+        signal_id: Id | None = None,
+        tenant: Id | None = None,
+    ) -> Any:
+        """Send a signal like `signal`, and return the value that the workflow passes to `self.step.reply`.
+
+        Raises AskRefusedError if it replies with an error, and CallEndedError if it has ended or ends without a reply.
+        After `timeout`, this raises NoReplyYetError, but the signal stays. Asking again with the same `signal_id`
+        delivers nothing, and gets the same reply. It cannot be used in a transaction.
+        """
+        question = _Question(self, task_id, timeout, signal_id, tenant)
+        question.send(name, value)
+        while True:
+            with suppress(TransientError):
+                if reply := question.look().result():
+                    return _value_of(reply)
+            question.require_time()
+
+    async def aask(
+        self,
+        task_id: Id,
+        name: str,
+        value: object = None,
+        *,
+        timeout: Duration = 30,  # noqa: ASYNC109 - its error says how to ask again
+        signal_id: Id | None = None,
+        tenant: Id | None = None,
+    ) -> Any:
+        """Like `ask`, without blocking the event loop. It occupies no thread while it waits."""
+        question = _Question(self, task_id, timeout, signal_id, tenant)
+        await self._in_thread(lambda _session: question.send(name, value), None)
+        while True:
+            with suppress(TransientError):
+                if reply := await asyncio.wrap_future(question.look()):
+                    return _value_of(reply)
+            question.require_time()
+
+
+class _Question:
+    """The signal of one `ask`, and the reads of its reply."""
+
+    def __init__(
+        self, outbox: AskMethods, task_id: Id, timeout: Duration, signal_id: Id | None, tenant: Id | None
+    ) -> None:
+        self._outbox = outbox
+        self._task_id = as_id(task_id)
+        self._signal_id = outbox.runtime.entropy.token() if signal_id is None else as_id(signal_id)
+        self._tenant = None if tenant is None else as_id(tenant)
+        self._timeout_s = as_duration(timeout, "timeout").total_seconds()
+        self._began_at = real_monotonic()
+        self._task: Recipient | None = None
+        self._needs = Needs()
+        if transaction_of(None, outbox) is not None or framework.current().has_open_block():
+            raise InvalidInputError("ask cannot be inside a transaction, because its signal would wait for the commit")
+        own = attempt.run.effect if (attempt := current_attempt.get()) else None
+        if own and own.task_id == self._task_id and self._tenant in {None, own.tenant_id}:
+            raise InvalidInputError(f"task {own.name} cannot ask its own call, which could not reply while it waits")
+
+    def send(self, name: str, value: object) -> None:
+        """Send the signal. The test kit then runs what is due, and no later reply can come."""
+        outbox = self._outbox
+        if outbox.signal(self._task_id, name, value, signal_id=self._signal_id, tenant=self._tenant) is False:
+            task = self._find()
+            if task is not None and task.revoked and not task.has_signal:
+                raise CallEndedError(f"task {task.task_id} has been cancelled, so it takes no signals")
+            raise InvalidInputError(f"task {self._task_id} has had another signal with the id {self._signal_id!r}")
+        if Context().run(outbox._settle_in_test):  # noqa: SLF001 - not for applications
+            self._timeout_s = 0
+        self._task = self._find()
+        if self._task is not None:
+            self._needs.asked = {self._key(self._task)}
+
+    def _find(self) -> Recipient | None:
+        """Return the call, unless it is not stored yet or cannot be read now."""
+        with suppress(EffectNotFoundError, TransientError):
+            return find_recipient(self._outbox.store, self._tenant, self._task_id, self._signal_id, None)
+        return None
+
+    def _key(self, task: Recipient) -> tuple[str, str]:
+        return task_key(task.tenant_id, task.task_id), self._signal_id
+
+    def look(self) -> Future[str]:
+        """Ask for the next read, which gives the stored reply, or "" if that may still come."""
+        age_s = real_monotonic() - self._began_at
+        pause_s = min(max(_FIRST_POLL_S, age_s / _POLLS_PER_AGE), _LONGEST_POLL_S, self._timeout_s - age_s)
+        return poller_of(self._outbox).submit(self._needs, self._read, pause_s)
+
+    def _read(self, fetched: Fetched) -> str:
+        task = self._task = self._task or self._find()
+        if task is None:
+            return ""
+        answer = fetched.answers([self._key(task)])[self._key(task)]
+        if answer.has_ended and not answer.reply:
+            ended = self._outbox.tenant(task.tenant_id).effects.recipient(task.task_id, signal_id=self._signal_id)
+            error = CallEndedError(f"task {task.task_id} has ended without replying")
+            error.was_delivered = (ended or task).has_signal
+            raise error
+        return answer.reply
+
+    def require_time(self) -> None:
+        """Raise NoReplyYetError if the timeout has passed."""
+        if real_monotonic() - self._began_at >= self._timeout_s:
+            advice = f"to wait longer, ask again with signal_id={self._signal_id!r}"
+            error = NoReplyYetError(f"task {self._task_id} has not replied yet; {advice}")
+            error.task_id = self._task_id
+            error.signal_id = self._signal_id
+            raise error
+
+
+def _value_of(reply: str) -> Any:
+    message = json.loads(reply)
+    if message.get("is_error"):
+        raise AskRefusedError(message["args"][0])
+    return message["args"][0]
