@@ -89,7 +89,7 @@ def list_command(*, tenant: str, state: str | None, sub_id: str | None, after: s
     Missing fields are null; times are ISO 8601 in UTC. "not_before" is when
     a pending effect is due, or when a claimed effect's lease expires.
     "last_error" comes from the most recent failed attempt. "waits_for" is
-    "sleep:NAME", "wait_for:NAME" or "call:NAME" for a suspended task, whose
+    "KIND:NAME" of the step in which a task is suspended, whose
     "not_before" is null if the wait has no timeout.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:

@@ -118,7 +118,7 @@ def _signal_many(filters: TaskFilter, name: str, value: object, options: _Option
     if not options.dry_run:
         require_why(options.why)
     if filters.step and not options.yes:
-        _check_name(name, split_label(filters.step)[0])
+        _check_name(name, split_label(filters.step)[:1])
     request: dict[str, Any] = {"by": options.by, "why": options.why or "count", "rate": parse_rate(options.rate)}
     with opened() as outbox:
         send = partial(filters.query(outbox).signal, name, value, signal_id=options.signal_id, **request)

@@ -138,6 +138,8 @@ class StoredStep:
     """A hash of the arguments of its function or its signature; see `hash_arguments`."""
     argument_keys: str = ""
     """The same for the primary keys of the arguments that have no attribute `id`."""
+    sets_progress: bool = False
+    """Whether its function has set the progress, which is then newer than what the task had set before."""
     in_handler: bool = False
     """Whether it began while the task was handling an exception."""
     blocks_retry: bool = False

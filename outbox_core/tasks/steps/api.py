@@ -85,16 +85,20 @@ class _Steps:
     def set_progress(self, value: object) -> None:
         """Set the JSON value that `outbox.progress` returns, of at most 16 KiB. It is not awaited.
 
-        It is stored before the next step, or when the run ends. A run that repeats this line does not set it back.
+        It is stored before the next step, or when the run ends. Inside `run`, the latest value is also stored about
+        once a second. A run that repeats this line does not set it back.
         """
         log = self._log
         if log.gate.stopped is not None:  # A `finally` block that a wait passes through sets nothing.
             return
         with _never_retried():
-            self._require_outside_steps("set_progress")
             text = _progress_text(value)
-        if not isinstance(log, EagerLog):
-            log.writer.progress = text
+        if isinstance(log, EagerLog):
+            return
+        if (running := current_step.get()) and running[0] is log:
+            log.progress.set_in_step(text, running[1].key)
+        else:
+            log.progress.text = text
 
     @property
     def idempotency_key(self) -> str:

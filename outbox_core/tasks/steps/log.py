@@ -32,6 +32,7 @@ from outbox_core.tasks.steps.gate import WAITS, RunGate, Suspension
 from outbox_core.tasks.steps.handled import HandledErrors
 from outbox_core.tasks.steps.path import RunPath
 from outbox_core.tasks.steps.path_checks import PathChecks
+from outbox_core.tasks.steps.progress import Progress
 from outbox_core.tasks.steps.retries import Retries
 from outbox_core.tasks.steps.table import StepTable
 from outbox_core.tasks.steps.time_limit import repairing_connections, with_time_limit
@@ -94,6 +95,7 @@ class StepLog:
         self.handled = HandledErrors(task.name, run, findings, table, failures)
         self.argument_checks = ArgumentChecks(task.request, gate, findings, table)
         self.writer = self._writer_class(run, output, gate, table, sent, self.undos, failures)
+        self.progress = Progress(run, gate, table, self.writer)
         self.retries = Retries(task, run, gate, table, failures, self.handled, self.writer)
         self.path_checks = self._path_checks_class(task, run, gate, findings, table, sent, self.writer)
 
@@ -233,8 +235,8 @@ class StepLog:
         self.writer.flush()
         if self._is_leaving():
             self.gate.requeue()
-        if self.writer.progress:
-            self.writer.store_progress()
+        if self.progress.text:
+            self.progress.store()
 
     def limited(self, step: StoredStep, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return a step's function under the step's time limit."""
@@ -267,6 +269,8 @@ class StepLog:
         if refusal := self.gate.refused.get(step.key):
             raise refusal
         ended = self.table.with_value(step, value)
+        if step.key in self.progress.set_by:
+            ended = replace(ended, sets_progress=True)
         self.writer.require_room(ended)
         return ended
 
@@ -278,10 +282,15 @@ class StepLog:
             self.writer.store(self.failures.add(replace(step, succeeded=True), error))
             self.gate.refuse(error)
             raise
+        if ended.sets_progress:  # A later run does not set that value again, so it must be stored first.
+            with suppress(Suspension):  # The step of a revoked call is still stored.
+                self.progress.store()
         return self.writer.record(ended)
 
     def result(self, step: StoredStep) -> Any:
         """Return the value of a step that has ended, or raise its error."""
+        if step.sets_progress and step.key not in self.progress.set_by:
+            self.progress.text = ""  # An earlier run has stored a later value.
         if is_large(step.value):  # The task must not take a failed read of its chunks for the step's failure.
             return self.writer.patiently(partial(self.table.value_of, step))
         if step.value or step.signal is not None:
@@ -323,6 +332,7 @@ class StepLog:
         """End the run after its body has returned or raised. Raises what must fail the task in any case."""
         gate = self.gate
         gate.close()
+        self.progress.end()
         has_returned = error is None and not is_retry and gate.refusal is None
         if gate.stopped is None and error is None:
             gate.require_awaited(ended=True)
@@ -368,7 +378,7 @@ class StepLog:
         """Return what is written with the outcome. A complete run has returned, or is suspended in a wait."""
         path = self.table.path
         change = self.gate.held or self.argument_checks.with_loops(path.change_at_end(is_complete=is_complete))
-        change = replace(change, progress=self.writer.new_progress(is_complete=is_complete))
+        change = replace(change, progress=self.progress.unstored(is_complete=is_complete))
         return self.retries.with_counts(change, is_retry=is_retry)
 
     def take_errors(self) -> list[BaseException]:

@@ -1,4 +1,4 @@
-"""The fenced writes of a run: its steps, undos, pages, progress, and the records of its calls outside steps."""
+"""The fenced writes of a run: its steps, undos and pages, and the records of its calls outside steps."""
 
 from __future__ import annotations
 
@@ -68,9 +68,6 @@ class StepWriter:
         self._storing_large = threading.Lock()
         self.next_record = max(table.workflow.sent, default=-1) + 1
         """The number of the next record of calls outside steps."""
-        self.progress = ""
-        """The JSON that the task has last passed to `set_progress` in this run."""
-        self._stored_progress = table.workflow.progress
         self.has_progressed = False
         """Whether this run has stored a step that restarts the count of retries."""
 
@@ -226,18 +223,3 @@ class StepWriter:
                 self.store_chunks(chunks)
             if records:
                 self.patiently(partial(self._run.store.effects.record_sent, self._run.claim, records))
-
-    def new_progress(self, *, is_complete: bool = False) -> str:
-        """Return the progress to store, or "" if it is stored or an earlier run has got further."""
-        is_new = self.progress not in {"", self._stored_progress}
-        has_caught_up = is_complete or self.has_progressed
-        return self.progress if is_new and (has_caught_up or self._table.path.has_caught_up()) else ""
-
-    def store_progress(self) -> None:
-        """Write the progress if it is new."""
-        with self._writing:
-            with self._gate.lock:
-                text = self.new_progress()
-            if text:
-                self.patiently(partial(self._run.store.effects.record_progress, self._run.claim, text))
-                self._stored_progress = text

@@ -27,6 +27,7 @@ from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.store.protocols import CallKeys, Settled
 from outbox_core.engine.workflows.chord_writes import ChordEnded, ChordStarted
 from outbox_core.engine.workflows.chords import CHECK, check_call
+from outbox_core.engine.workflows.paths import PathChange
 from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.stand_ins import KEPT_AS
 from outbox_core.engine.workflows.steps import SentRecord, Signal, StepKind, StoredStep, Undo
@@ -328,7 +329,7 @@ ATTACKS: dict[str, Attack] = {
         True,
     ),
     "effects.record_page": (
-        lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_page(v.claim, [1], ())),
+        lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_page(v.claim, {1: _STEP}, ())),
         True,
     ),
     "effects.record_progress": (
@@ -356,6 +357,15 @@ ATTACKS: dict[str, Attack] = {
     "effects.deliver": (
         lambda acme, v: acme.effects.deliver(v.harness.other.effects.recipient("t"), Signal("id", "go", "1")),
         False,
+    ),
+    "effects.close_inbox": (lambda acme, v: acme.effects.close_inbox(v.claim, 0, _STEP, 0, PathChange()), False),
+    "effects.keep_inbox_open": (
+        lambda acme, v: acme.effects.keep_inbox_open(v.harness.other.effects.recipient("t")),
+        False,
+    ),
+    "effects.give_back_signals": (
+        lambda acme, _: acme.effects.give_back_signals(None, "t", {0: Signal("id", "go", "1")}),
+        None,
     ),
     "effects.caller": (lambda acme, _: acme.effects.caller("t"), None),
     "effects.end_call": (lambda acme, v: acme.effects.end_call(v.harness.other.effects.caller("t"), 0, _STEP), False),
