@@ -168,19 +168,17 @@ class StepTimeoutError(OutboxError):
 
 
 class CallEndedError(InvalidInputError):
-    """The call has ended, was cancelled or has closed its inbox, so it takes no signal or gives no reply."""
+    """The call has ended, was cancelled or has closed its inbox."""
 
     was_delivered = False
     """Whether the call had accepted the signal of `ask`, and so may have acted on it."""
 
 
 class NoReplyYetError(OutboxError):
-    """No reply came before the timeout of `ask`. The signal stays, so ask again with its `signal_id`."""
+    """No reply came before the timeout of `ask`. Ask again with its `signal_id`."""
 
     task_id = ""
-    """The call that was asked."""
     signal_id = ""
-    """The id of the signal."""
 
 
 class AskRefusedError(OutboxError):

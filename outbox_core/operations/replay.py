@@ -164,7 +164,7 @@ class PageSettler:
             return {}
         forgotten = set(map(str, request.step_positions))
         steps = (step for at, step in task.steps.items() if request.from_start or at in forgotten)
-        positions = {step.signal_position for step in steps if "taken" in step.document}
+        positions = {step.signal_position for step in steps if step.holds_signal}
         return {
             int(at): Signal(one.signal_id, one.name, one.value, one.at)
             for at, one in task.signals.items()

@@ -18,7 +18,7 @@ from celery import Celery
 from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import PyMongoError
 
-from outbox_core import DurableTask, OutboxTransaction, StepTimeoutError, install
+from outbox_core import AskRefusedError, DurableTask, OutboxTransaction, StepTimeoutError, install
 from outbox_core.tasks.steps.api import Steps
 from outbox_core.testing import OutboxTest
 from tests.manual.programs import programs_of
@@ -180,6 +180,22 @@ def approval(code):
             test.run_for("8d")
             assert isinstance(unanswered.result, StepTimeoutError)
             assert warehouse.lines == ["charged 17", "shipped 17", "charged 18"]
+
+
+@scenario("docs/how-to/steps.md", "wallet")
+def wallet(code):
+    run_with_app(code)
+    for test in rounds():
+        with test:
+            result = shop.wallet.delay()
+            replies = []
+            for name, amount in [("deposit", 5), ("withdraw", 9), ("withdraw", 2)]:
+                try:
+                    replies.append(shop.outbox.ask(result.id, name, amount))
+                except AskRefusedError as error:
+                    replies.append(str(error))
+            test.run_for("31d")
+            assert (replies, result.successful()) == ([5, "the balance is too low", 3], True)
 
 
 @scenario("docs/how-to/steps.md", "quote")

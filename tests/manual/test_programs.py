@@ -53,7 +53,7 @@ def run_scenario(folder, path, position, function, mongo_url="mongodb://127.0.0.
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert "OutboxWarning" not in done.stderr
-    can_have_faults = re.search(r"\.step\.(run|transaction|using)\(", programs_of(path)[position])
+    can_have_faults = re.search(r"\.step\.(run|transaction|using|reply)\(", programs_of(path)[position])
     assert (int(done.stdout) > 0) == bool(can_have_faults)
 
 

@@ -55,7 +55,13 @@ def test_every_name_in_the_schedule_is_a_registered_task_on_the_queue_that_the_s
         assert told["schedule"][tick.name]["task"] == tick.task
         assert told["routes"][tick.task] == tick.queue
     assert len(told["schedule"]) == len(TICKS)
-    assert set(told["routes"].values()) == set(told["queues"])
+    assert set(told["routes"].values()) == {"maintenance"}
+    assert set(told["queues"]) == {
+        "drain",
+        "effects",
+        "lifecycle",
+        "maintenance",
+    }  # The others select a worker's roles.
 
 
 @pytest.mark.promise("C09", "E06")

@@ -210,6 +210,11 @@ class StepEntry:
         return str(self.document["signal"]) if "signal" in self.document else None
 
     @property
+    def holds_signal(self) -> bool:
+        """Whether its signal has moved into it, and would be removed with it."""
+        return "taken" in self.document
+
+    @property
     def signal_names(self) -> list[str]:
         """The names of the signals that a `receive` waits for."""
         return stored_ids(self.document.get("signal_names"))

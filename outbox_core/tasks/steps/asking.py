@@ -51,9 +51,7 @@ class AskMethods(SignalMethods):
     ) -> Any:
         """Send a signal like `signal`, and return the value that the workflow passes to `self.step.reply`.
 
-        Raises AskRefusedError if it replies with an error, and CallEndedError if it has ended or ends without a reply.
-        After `timeout`, this raises NoReplyYetError, but the signal stays. Asking again with the same `signal_id`
-        delivers nothing, and gets the same reply. It cannot be used in a transaction.
+        Raises AskRefusedError, CallEndedError or NoReplyYetError. It cannot be used in a transaction.
         """
         question = _Question(self, task_id, timeout, signal_id, tenant)
         question.send(name, value)

@@ -14,10 +14,8 @@ class Signal:
     """A signal that a workflow has received."""
 
     name: str
-    """The name under which it was sent."""
     value: Any
-    """Its JSON value."""
     id: str
-    """The sender's `signal_id`, or a random one. `self.step.reply` also takes it in place of the signal."""
+    """The sender's `signal_id`, or a random one."""
     sent_at: datetime | None
-    """When it was stored, or written in its transaction. It is None if release 0.8.0 or an earlier one stored it."""
+    """None if release 0.8.0 or an earlier one stored it."""

@@ -87,7 +87,7 @@ class SignalMethods(OutboxBase):
 
         A repeated `signal_id` adds nothing. `tenant` is needed if several have this task id, or if a named tenant's
         task signals an id that another named tenant has chosen. Raises EffectNotFoundError for an unknown task, and
-        CallEndedError for one that has ended or closed its inbox. A failed task keeps the signal for its retry.
+        CallEndedError for one that has ended or closed its inbox.
 
         Returns True if the task has this signal, and False if a different one with its `signal_id` came first.
         Returns None if that is not known, as for a new signal in a transaction. When a task sends a signal to a call

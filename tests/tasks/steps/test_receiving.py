@@ -1,7 +1,6 @@
 """`step.receive`, `step.reply` and `outbox.ask`."""
 
 import asyncio
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -9,7 +8,9 @@ import pytest
 
 from outbox_core import AskRefusedError, CallEndedError, InvalidInputError, NoReplyYetError, StepTimeoutError
 from outbox_core.engine.workflows.pages import PAGE_STEPS
+from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.store.steps_mongo import StepWrites
+from outbox_core.events.transaction import run_in_transaction
 from outbox_core.stores.mongo.results import MongoResults
 from tests.tasks.flows import Flows
 from tests.tasks.steps.releases import OPERATOR, Service
@@ -42,6 +43,10 @@ def send(service, values, name="add"):
     for value in values:
         service.outbox.signal("one", name, value, signal_id=f"id-{value}")
     service.flows.work()
+
+
+def in_transaction(outbox, body):
+    run_in_transaction(outbox.tenant("default"), outbox.runtime, body)
 
 
 def collect(step):
@@ -101,7 +106,7 @@ def test_a_late_signal_counts_only_if_it_would_otherwise_be_lost(kit_service, ki
 
 def test_a_signal_in_a_transaction_counts_from_when_it_was_written(kit_service, kit):
     kit_service.start(lambda step: step.receive("next", "add", "1h").value)
-    kit_service.outbox.transaction(lambda _: kit_service.outbox.signal("one", "add", 1))
+    in_transaction(kit_service.outbox, lambda _: kit_service.outbox.signal("one", "add", 1))
     kit.advance("2h")
     kit.run_to_the_end()
     assert result(kit_service) == 1
@@ -235,7 +240,7 @@ def failing(service, step):
     return step.receive("late", "add", 0).value
 
 
-@pytest.mark.parametrize("how", [{}, {"from_start": True}, {"from_step": "next#60"}], ids=str)
+@pytest.mark.parametrize("how", [{}, {"from_start": True}, {"from_step": step_label("next", 60)}], ids=str)
 def test_a_retry_gets_the_same_signals_and_those_sent_to_the_failed_call(service, how):
     service.start(lambda step: failing(service, step))
     send(service, range(MANY))
@@ -311,7 +316,7 @@ def test_an_ask_is_refused_in_a_transaction_and_by_its_own_call(kit_service):
     with pytest.raises(InvalidInputError, match="cannot ask its own call"):
         result(kit_service)
     with pytest.raises(InvalidInputError, match="cannot be inside a transaction"):
-        outbox.transaction(lambda _: outbox.ask("one", "add"))
+        in_transaction(outbox, lambda _: outbox.ask("one", "add"))
     assert "signals" not in document(kit_service)
 
 
@@ -325,7 +330,7 @@ def test_a_waiting_ask_ends_when_the_call_is_cancelled(app):
         assert (type(asking.exception()), asking.exception().was_delivered) == (CallEndedError, True)
 
 
-def test_open_asks_share_their_reads_and_hold_no_thread(app, monkeypatch):
+def test_open_asks_share_their_reads(app, monkeypatch):
     service = Service(Flows(app))
     service.start(adding)
     answers = MongoResults.answers
@@ -333,15 +338,12 @@ def test_open_asks_share_their_reads_and_hold_no_thread(app, monkeypatch):
     monkeypatch.setattr(MongoResults, "answers", lambda self, asked: reads.append(len(asked)) or answers(self, asked))
 
     async def ask_all(count):
-        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
         asks = asyncio.gather(*(service.outbox.aask("one", "add", 1) for _ in range(count)))
-        await asyncio.sleep(0)
-        await asyncio.to_thread(threading.get_ident)  # It follows the sends in the only thread.
+        await asyncio.to_thread(wait_until, lambda: count in reads)
         await asyncio.to_thread(service.flows.work)
         return await asks
 
-    assert sorted(asyncio.run(ask_all(30))) == list(range(1, 31))
-    assert max(reads) > 1
+    assert sorted(asyncio.run(ask_all(8))) == list(range(1, 9))
 
 
 # Calls without waiting

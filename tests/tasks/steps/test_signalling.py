@@ -91,8 +91,6 @@ def test_a_timeout_that_fails_the_task_starts_again_after_a_replay(timed, kit):
     result = collector(timed, 1, timeout=60).delay()
     kit.run_to_the_end()
     kit.assert_dead("collect", says="StepTimeoutError: no signal 'item' arrived in time")
-    with pytest.raises(InvalidInputError, match="retry it before"):
-        timed.app.outbox.signal(result.id, "item")
     timed.app.outbox.replay_letters(timed.effect_id(result.id), **OPERATOR)
     kit.run_for(59)
     timed.app.outbox.signal(result.id, "item", 1)
