@@ -171,7 +171,7 @@ class CallEndedError(InvalidInputError):
     """The call has ended, was cancelled or has closed its inbox."""
 
     was_delivered = False
-    """Whether the call had accepted the signal of `ask`, and so may have acted on it."""
+    """Whether it had accepted the signal of `ask`."""
 
 
 class NoReplyYetError(OutboxError):

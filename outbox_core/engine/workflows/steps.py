@@ -415,7 +415,7 @@ def require_room(step: StoredStep, used: int) -> None:
     if used + step.size > MAX_STEP_BYTES:
         raise InvalidInputError(
             f"step {step.label!r}: the results of a task's steps are limited to {MAX_STEP_BYTES} bytes for the steps "
-            "that have undos or are in `except` blocks; return ids"
+            "that have failed or are in `except` blocks; return ids"
         )
 
 

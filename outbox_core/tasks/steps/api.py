@@ -250,7 +250,7 @@ class Steps(_Steps):
     def reply(self, signal: Signal | Id, /, value: object = None, *, error: str | None = None) -> None:
         """Give a JSON value to the `outbox.ask` that has sent a signal. With `error`, that raises AskRefusedError.
 
-        `signal` may also be a signal's id. The first reply to a signal counts.
+        `signal` may also be a signal's id. The first reply counts.
         """
         with _never_retried():
             name, signal_id = replies.reply_step(signal)
