@@ -330,6 +330,7 @@ def test_a_waiting_ask_ends_when_the_call_is_cancelled(app):
         assert (type(asking.exception()), asking.exception().was_delivered) == (CallEndedError, True)
 
 
+@pytest.mark.long
 def test_open_asks_share_their_reads(app, monkeypatch):
     service = Service(Flows(app))
     service.start(adding)
@@ -339,11 +340,12 @@ def test_open_asks_share_their_reads(app, monkeypatch):
 
     async def ask_all(count):
         asks = asyncio.gather(*(service.outbox.aask("one", "add", 1) for _ in range(count)))
-        await asyncio.to_thread(wait_until, lambda: count in reads)
+        await asyncio.to_thread(wait_until, lambda: len(document(service).get("signals", ())) == count)
         await asyncio.to_thread(service.flows.work)
         return await asks
 
-    assert sorted(asyncio.run(ask_all(8))) == list(range(1, 9))
+    assert sorted(asyncio.run(ask_all(30))) == list(range(1, 31))
+    assert max(reads) > 1
 
 
 # Calls without waiting
