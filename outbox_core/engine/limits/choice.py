@@ -40,6 +40,8 @@ class Candidate:
     """The key of the limiter in whose line it is parked, or ""."""
     behind: QueueLimit | None = None
     """A limiter whose line has earlier calls that this claim has not read."""
+    unread_lines: Sequence[QueueLimit] = ()
+    """If it is parked, the other limiters whose lines may have such calls."""
 
     @property
     def effect_id(self) -> str:

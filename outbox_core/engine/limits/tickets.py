@@ -60,6 +60,8 @@ def _groups_to_reserve(call: Candidate, started: Sequence[Candidate]) -> list[li
     is_held = any(limit.limiter.held_until > limit.limiter.now for limit in limits)
     if len(limits) <= 1 or blocker is None or is_held or call.behind:
         return []
+    if blocker in call.unread_lines:  # It is about to join that line, and a ticket would take it to the front.
+        return []
     if blocker.quota.is_lasting:  # Its tickets would keep the calls in progress from resuming, and so from finishing.
         return []
     divided = [limit for limit in limits if limit.quota.is_divided]

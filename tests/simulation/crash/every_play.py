@@ -14,6 +14,7 @@ from tests.simulation.crash.named_plays import OF_NAMED
 from tests.simulation.crash.page_plays import OF_PAGES
 from tests.simulation.crash.pause_plays import OF_PAUSES
 from tests.simulation.crash.plays import OF_EFFECTS
+from tests.simulation.crash.signal_plays import OF_SIGNALS
 from tests.simulation.crash.staged_plays import OF_STAGED
 from tests.simulation.crash.step_plays import OF_STEPS
 from tests.simulation.crash.task_plays import OF_TASKS
@@ -29,6 +30,7 @@ PLAYS = (
     *OF_TASKS,
     *OF_FLOW,
     *OF_STEPS,
+    *OF_SIGNALS,
     *OF_UNIQUE,
     *OF_NAMED,
     *OF_STAGED,

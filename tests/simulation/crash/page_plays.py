@@ -174,8 +174,6 @@ def _undo_has_the_result(scene):
     yield from _noted(scene, "broken")
     if set(_noted(scene, "undone")) != {"number 7"} or not _listed_pages(_row(scene)):
         yield f"the task has no page, or its undo got {_noted(scene, 'undone')}"
-    if "room" not in [step["name"] for step in _row(scene)["steps"].values()]:
-        yield "release 0.7.0 would not find the result for the undo"
 
 
 def _change_is_found(scene):

@@ -520,6 +520,7 @@ def _change_rules(scene: Scene, actor: Actor) -> None:
     enable_subscription(store, "on")
     store.subscriptions.update("on", lambda rule: replace(rule, match=replace(rule.match, types=("thing",))))
     store.subscriptions.remove("gone")
+    store.subscriptions.free_ordering_keys("gone")
 
 
 def _old_rules(scene: Scene) -> None:

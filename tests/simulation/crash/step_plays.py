@@ -368,7 +368,7 @@ def _revoke_head(scene, actor):
 def _cancel(scene, actor):
     request = OperatorRequest(by="operator", why="a test", operation="cancel")
     store = SimpleNamespace(
-        **{name: getattr(actor.faulty, name) for name in ("tenant", "group", "maintenance", "results")}
+        **{name: getattr(actor.faulty, name) for name in ("tenant", "group", "maintenance", "results", "unreached")}
     )
     store.workers = SimpleNamespace(all=list)
     TaskChanger(store, actor.runtime, TaskAction.CANCEL, request).change_unfinished(

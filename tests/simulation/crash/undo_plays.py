@@ -127,7 +127,7 @@ def _relay_with_an_undo(scene, actor):
 def _cancel(scene, actor):
     """Like the command, select the task until it is done. A failed one is discarded."""
     request = OperatorRequest(by="operator", why="a test", operation="cancel")
-    ports = {name: getattr(actor.faulty, name) for name in ("tenant", "group", "maintenance", "results")}
+    ports = {name: getattr(actor.faulty, name) for name in ("tenant", "group", "maintenance", "results", "unreached")}
     store = SimpleNamespace(**ports, workers=SimpleNamespace(all=list))
     rows = [StoredEffect(row) for row in [_row(scene)] if row["state"] != "done"]
     TaskChanger(store, actor.runtime, TaskAction.CANCEL, request).change(rows)

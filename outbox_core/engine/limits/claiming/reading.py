@@ -141,7 +141,9 @@ class Reading:
         charges = list(map(read_charges, rows))
         costs = {limit.key: cost_of(charges, limit.quota.key) for limit in limits}
         call = Candidate(row=row, rows=rows, limits=limits, costs=costs, line=row.get(LINE, ""))
-        if self.rules.may_park and not call.line and not any(map(call.ticket, limits)):
+        if call.line:
+            call.unread_lines = [one for one in limits if one.key != call.line and self._has_earlier_calls(one, row)]
+        elif self.rules.may_park and not any(map(call.ticket, limits)):
             call.behind = next((limit for limit in limits if self._has_earlier_calls(limit, row)), None)
         return call
 

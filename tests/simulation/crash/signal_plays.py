@@ -1,0 +1,113 @@
+"""Crash scenarios for `receive`, the closing of an inbox, replies, and calls without waiting."""
+
+from contextlib import suppress
+from dataclasses import replace
+
+from outbox_core import CallEndedError
+from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.streams import REPEATS
+from outbox_core.engine.run.running import assigned
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+from tests.simulation.crash.step_plays import (
+    _SENT,
+    FLOW,
+    _actor,
+    _finishes,
+    _note,
+    _noted,
+    _play,
+    _rounds,
+    _row,
+    _run,
+    _signal,
+    _stored,
+    _task,
+    _then,
+    _unblock,
+    app,
+    child,
+)
+
+_RESTART = OperatorRequest(by="operator", why="a test", operation="restart")
+
+
+@_task
+def answers(self):
+    values = []
+    for _ in range(2):
+        signal = self.step.receive("next", ["item", "other"])
+        self.step.reply(signal, signal.value)
+        values.append(signal.value)
+    _note("saw", ("values", tuple(values)))
+
+
+@_task
+def closes(self):
+    values = []
+    while signal := self.step.receive("next", "item", timeout=0, close=True):
+        values.append(signal.value)
+    _note("read", tuple(values))
+
+
+@_task
+def fails_once_after_signals(self):
+    values = tuple(self.step.receive("next", "item").value for _ in range(2))
+    if not _row(_actor.get().scene).get("trace", {}).get(REPEATS):
+        raise OSError("down")
+    _note("saw", ("values", values))
+
+
+@_task
+def starts_a_child(self):
+    _note("saw", ("id", self.step.call("start", child.s("x"), wait=False)))
+
+
+def _signal_unless_closed(scene, actor):
+    with assigned(_actor, actor), suppress(CallEndedError):
+        app.outbox.signal(FLOW, "item", "one", signal_id="one", tenant=scene.tenant)
+        scene.task_runs.append(("accepted", "one"))
+
+
+def _first_signal_in_transaction(scene, actor):
+    """A direct signal must then queue behind its delivery."""
+    with assigned(_actor, actor):
+        send = lambda _: app.outbox.signal(FLOW, "item", "one", signal_id="one", tenant=scene.tenant)  # noqa: E731
+        run_in_transaction(actor.store, actor.runtime, send)
+
+
+def _restart(scene, actor):
+    rows = [StoredEffect(row) for row in [_row(scene)] if row["state"] == "failed"]
+    TaskChanger(actor.faulty, actor.runtime, TaskAction.RETRY, replace(_RESTART, from_start=True)).change(rows)
+
+
+def _accepted_signal_is_read(scene):
+    yield from _finishes()(scene)
+    if set(_noted(scene, "read")) != {tuple(set(_noted(scene, "accepted")))}:
+        yield f"the task accepted {_noted(scene, 'accepted')}, and read {_noted(scene, 'read')}"
+
+
+_BOTH = _finishes(values=("one", "two"))
+OF_SIGNALS = (
+    _play("receive and reply", _stored(answers, _run), _BOTH, _then(_signal, _run), **_SENT),
+    _play(
+        "signal behind an undelivered one",
+        _stored(answers, _run, _first_signal_in_transaction),
+        _BOTH,
+        _then(_signal, _rounds(3)),
+        recover=_unblock,
+        **_SENT,
+    ),
+    _play(
+        "closing of an inbox", _stored(closes), _accepted_signal_is_read, _run, "T13", meanwhile=_signal_unless_closed
+    ),
+    _play(
+        "restart that gives signals back",
+        _stored(fails_once_after_signals, _signal, _run),
+        _BOTH,
+        _then(_restart, _run),
+        **_SENT,
+    ),
+    _play("call without waiting", _stored(starts_a_child), _finishes("x", children=1)),
+)
