@@ -140,6 +140,8 @@ class StoredStep:
     """The same for the primary keys of the arguments that have no attribute `id`."""
     sets_progress: bool = False
     """Whether its function has set the progress, which is then newer than what the task had set before."""
+    stops_chain: bool = False
+    """Whether the task had removed the rest of its chain when the step ended, as its function may have done."""
     in_handler: bool = False
     """Whether it began while the task was handling an exception."""
     blocks_retry: bool = False

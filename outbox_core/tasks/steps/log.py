@@ -83,6 +83,8 @@ class StepLog:
         self._is_leaving = is_leaving
         self._transaction = transaction
         self._is_replaced = False
+        request = task.request
+        self._chained_request = request if request.chain else None
 
         # Each part knows only parts that precede it.
         self.gate = gate = RunGate(task.name, run.now, workflow.received)
@@ -93,7 +95,7 @@ class StepLog:
         self.undos = Undos(task, run, gate, findings, table)
         self.failures = failures = StepFailures(task, gate, table, run.now)
         self.handled = HandledErrors(task.name, run, findings, table, failures)
-        self.argument_checks = ArgumentChecks(task.request, gate, findings, table)
+        self.argument_checks = ArgumentChecks(request, gate, findings, table)
         self.writer = self._writer_class(run, output, gate, table, sent, self.undos, failures)
         self.progress = Progress(run, gate, table, self.writer)
         self.retries = Retries(task, run, gate, table, failures, self.handled, self.writer)
@@ -271,6 +273,8 @@ class StepLog:
         ended = self.table.with_value(step, value)
         if step.key in self.progress.set_by:
             ended = replace(ended, sets_progress=True)
+        if self._chained_request is not None and not self._chained_request.chain:
+            ended = replace(ended, stops_chain=True)
         self.writer.require_room(ended)
         return ended
 
@@ -291,6 +295,8 @@ class StepLog:
         """Return the value of a step that has ended, or raise its error."""
         if step.sets_progress and step.key not in self.progress.set_by:
             self.progress.text = ""  # An earlier run has stored a later value.
+        if step.stops_chain and self._chained_request is not None:
+            self._chained_request.chain = None
         if is_large(step.value):  # The task must not take a failed read of its chunks for the step's failure.
             return self.writer.patiently(partial(self.table.value_of, step))
         if step.value or step.signal is not None:

@@ -275,3 +275,20 @@ def test_a_retry_may_not_pass_its_new_argument_to_a_finished_step(flows, name, p
     result = flows.flow(load).delay("orders")
     flows.work()
     assert (flows.ran("value"), str(flows.app.outbox.task(result.id).task.state)) == (pages, state)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_chain_that_a_step_has_stopped_stays_stopped(timed, kit, is_async):
+    service = Service(timed, is_async=is_async)
+
+    def stop():
+        service.task.request.chain = None
+
+    async def code(step):
+        await step.run("stop", stop)
+        await step.sleep("pause", 60)
+
+    service.release(code if is_async else lambda step: [step.run("stop", stop), step.sleep("pause", 60)])
+    (service.task.si().set(task_id="one") | timed._task("next", lambda _self: timed.do("next")).si()).delay()
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", [])
