@@ -66,8 +66,9 @@ def find_unstored(  # noqa: PLR0911 - one for each place
     with UnlessIndexIsPending():
         if planned := _planned(store, task_id, tenant_id):
             return planned
-    call = among(map(MadeCall.of, held_members(store)))
-    return call and Unstored(Waits.IN_CANVAS, call)
+        if call := among(map(MadeCall.of, held_members(store))):
+            return Unstored(Waits.IN_CANVAS, call)
+    return None
 
 
 def _planned(store: Store, task_id: str, tenant_id: str | None) -> Unstored | None:

@@ -24,8 +24,8 @@ def documents(app):
 
 def test_a_failed_check_links_to_its_call_and_to_all_calls(page, documents):
     def code(step):
-        documents.translate.delay(1)
         step.run("late", int)
+        step.add_undo("late", documents.translate.s())
 
     runtime = documents.outbox.runtime
     runtime.checks.on_failure = runtime.meters.failed_check  # As in a worker.
@@ -34,7 +34,7 @@ def test_a_failed_check_links_to_its_call_and_to_all_calls(page, documents):
     documents.outbox.run_slice("acme")
     documents.outbox.flush_meters()
     page.goto("/outbox")
-    expect(page.locator(".alert-danger")).to_contain_text("call-outside-step")
+    expect(page.locator(".alert-danger")).to_contain_text("undo-after-step")
     look_on_both(page, "alarm")
     page.get_by_role("link", name="Show the task").click()
     expect(page.locator("header .outbox-id")).to_have_text("order:17/a")

@@ -187,7 +187,7 @@ _CHANGING = [
     Case(f"tasks erase --tenant leaving {YES}"),
     Case(f"tasks signal --name approve note {YES}"),
     Case(f"tasks signal --step approval other {YES}", PROGRESS),
-    Case(f"signal suspended approval {WHY}"),
+    Case(f"tasks signal suspended approval {WHY}"),
     Case(f"effects cancel default|#task|later-5 {WHY}"),
     Case(f"dead replay default|#task|failed-2 {WHY}"),
     Case(f"dead discard default|#task|failed-3 {WHY}"),

@@ -35,9 +35,14 @@ class MongoUnreached:
         self._database = database.with_options(codec_options=TOLERANT)
 
     def holders(self) -> Sequence[StoredEffect]:
+        waiting = [state.value for state in (*UNFINISHED, State.FAILED) if state is not State.CLAIMED]
+        found = {}
         with translated():
-            found = self._database[EFFECTS].find({**_OPEN, "bot_id": STORE_CALLS}, ["tenant_id", "message"])
-            return list(map(StoredEffect, found))
+            for state, index in (({"$in": waiting}, "tasks_by_name"), (State.CLAIMED.value, "tasks")):
+                query = {"kind": TASK, "state": state, "bot_id": STORE_CALLS}
+                holders = self._database[EFFECTS].find(query, ["tenant_id", "message"], hint=index)
+                found |= {holder["_id"]: StoredEffect(holder) for holder in holders}
+        return list(found.values())
 
     def planned(self, task_ids: Collection[str]) -> set[str]:
         wanted = set(task_ids)

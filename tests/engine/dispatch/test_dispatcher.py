@@ -55,6 +55,7 @@ class Worker:
             share=lambda: max(size - ordinary, (size + 1) // 2),
             spare=lambda: size - ordinary,
             is_stopping=lambda: False,
+            has_limits=False,
             is_idle=lambda: False,
             submit=lambda jobs, **_: self.jobs.extend(jobs),
             cancel=Mock(),
