@@ -41,7 +41,7 @@ class Candidate:
     behind: QueueLimit | None = None
     """A limiter whose line has earlier calls that this claim has not read."""
     unread_lines: Sequence[QueueLimit] = ()
-    """If it is parked, the other limiters whose lines may have such calls."""
+    """If it is parked for a lasting limit, the other limiters whose lines may have such calls."""
 
     @property
     def effect_id(self) -> str:

@@ -141,9 +141,9 @@ class Reading:
         charges = list(map(read_charges, rows))
         costs = {limit.key: cost_of(charges, limit.quota.key) for limit in limits}
         call = Candidate(row=row, rows=rows, limits=limits, costs=costs, line=row.get(LINE, ""))
-        if call.line:
+        if call.line and any(one.key == call.line and one.quota.is_lasting for one in limits):
             call.unread_lines = [one for one in limits if one.key != call.line and self._has_earlier_calls(one, row)]
-        elif self.rules.may_park and not any(map(call.ticket, limits)):
+        elif self.rules.may_park and not call.line and not any(map(call.ticket, limits)):
             call.behind = next((limit for limit in limits if self._has_earlier_calls(limit, row)), None)
         return call
 
