@@ -432,3 +432,42 @@ def test_step_not_reached_passes_for_a_removed_step(service):
     service.flows.broken.clear()
     service.change("retry")
     assert (service.state, service.row.unreached_steps) == ("succeeded", {"0"})
+
+
+def test_a_shortened_loop_is_found_although_an_earlier_release_has_left_no_unfinished_items(service, kit):
+    def code(step):
+        for order in [one for one in "ab" if one not in service.done]:
+            step.run("charge", service.flows.do, order)
+
+    service.flows.broken.add("b")
+    service.start(code)
+    service.outbox.store.database["trigger_effects"].update_many({}, {"$unset": {"unfinished_items": ""}})
+    service.flows.broken.clear()
+    service.change("retry")
+    kit.run_for(3)
+    assert (service.state, service.done) == ("failed", ["a"])
+
+
+def test_a_retried_call_keeps_the_old_path_of_a_patch_before_a_finished_step(service):
+    service.flows.broken.add("last")
+    service.start(lambda step: [service.do(step, "old"), service.do(step, "last")])
+    service.release(lambda step: [service.do(step, "new" if step.patched("p") else "old"), service.do(step, "last")])
+    service.flows.broken.clear()
+    service.change("retry")
+    assert (service.state, service.done) == ("succeeded", ["old", "last"])
+
+
+def test_a_call_that_code_without_its_patch_has_continued_stays_on_the_old_path(service, kit):
+    def code(step, *, has_patch=True):
+        is_new = has_patch and step.patched("p")
+        step.wait_for("first")
+        service.do(step, "new" if is_new else "old")
+        step.wait_for("second")
+
+    service.start(code)
+    service.release(partial(code, has_patch=False))
+    service.signal("first")
+    service.release(code)
+    service.signal("second")
+    kit.run_for(3)
+    assert (service.state, service.done) == ("succeeded", ["old"])
