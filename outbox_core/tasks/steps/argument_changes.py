@@ -75,7 +75,9 @@ class ArgumentChanges:
     def take_shortened(self) -> tuple[str, dict[str, str]]:
         """Return the name and the changed arguments of a loop that has ended sooner than in an earlier run."""
         for name, uses in self._changed.items():
-            if uses.changed and step_label(name, uses.count + 1) in self._begun:
+            # The outcome that asks for a second look replaces the error, and with it the label of the failed step.
+            is_second_look = any(one[0] == name for one in self._workflow.changed_arguments)
+            if uses.changed and (is_second_look or step_label(name, uses.count + 1) in self._begun):
                 changed, uses.changed = uses.changed, {}
                 return name, changed
         return "", {}
@@ -103,6 +105,7 @@ class SecondLook:
         """Return whether the last run had the same hash for one of a step's changed arguments."""
         changed = {argument: value for argument, value in changed.items() if (name, argument) not in self.fresh}
         if any(self._earlier.get((name, argument)) == value for argument, value in changed.items()):
+            self.wanted += [(name, *one) for one in changed.items()]  # A retry without a fix then fails again.
             return True
         self.fresh.update((name, argument) for argument in changed if (name, argument) in self._earlier)
         self.wanted += [(name, *one) for one in changed.items() if (name, one[0]) not in self.fresh]

@@ -443,9 +443,10 @@ def test_a_shortened_loop_is_found_although_an_earlier_release_has_left_no_unfin
     service.start(code)
     service.outbox.store.database["trigger_effects"].update_many({}, {"$unset": {"unfinished_items": ""}})
     service.flows.broken.clear()
-    service.change("retry")
-    kit.run_for(3)
-    assert (service.state, service.done) == ("failed", ["a"])
+    for _ in range(2):
+        service.change("retry")
+        kit.run_for(3)
+        assert (service.state, service.done) == ("failed", ["a"])
 
 
 def test_a_retried_call_keeps_the_old_path_of_a_patch_before_a_finished_step(service):
