@@ -36,7 +36,7 @@ class MongoUnreached:
 
     def holders(self) -> Sequence[StoredEffect]:
         waiting = [state.value for state in (*UNFINISHED, State.FAILED) if state is not State.CLAIMED]
-        found = {}
+        found: dict[str, StoredEffect] = {}
         with translated():
             for state, index in (({"$in": waiting}, "tasks_by_name"), (State.CLAIMED.value, "tasks")):
                 query = {"kind": TASK, "state": state, "bot_id": STORE_CALLS}
