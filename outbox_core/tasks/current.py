@@ -148,6 +148,9 @@ current_attempt: ContextVar[CurrentAttempt | None] = ContextVar("outbox_attempt"
 current_step: ContextVar[tuple[Any, StoredStep] | None] = ContextVar("outbox_step", default=None)
 """The step whose function is running, after its `StepLog`."""
 
+is_before_start: ContextVar[bool] = ContextVar("outbox_is_before_start", default=False)
+"""Whether the handler `before_start` of the current attempt is running."""
+
 current_inline_call: ContextVar[tuple[str, ...]] = ContextVar("outbox_inline_call", default=())
 """Identifies the item of a map, or the error callback, that is running inside the current task."""
 

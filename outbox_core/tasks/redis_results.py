@@ -19,10 +19,12 @@ from celery import states
 from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
+from outbox_core.common.ids import RANDOM_UUID
 from outbox_core.common.process import PerProcess
-from outbox_core.engine.run.running import assigned, current_tenant
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.run.running import assigned, current_tenant, tenants_to_search
 from outbox_core.engine.workflows.ending import WRITE_RESULT
-from outbox_core.errors import OutboxError
+from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.deadlines import Deadline, call_unwatched, deadline_s
 from outbox_core.tasks.internals import has_own_redis_commands, redis_client
@@ -45,6 +47,7 @@ _T = TypeVar("_T")
 _logger = logging.getLogger("outbox.results")
 
 STORED_AT = "outbox_stored_at"
+_TENANT = "outbox_tenant"
 FIRST_RETRY_S = 4
 _BEFORE_EVERY_PRIORITY = -256
 _MAX_CONNECTIONS = 2**31
@@ -171,7 +174,26 @@ class RedisResults(Backend):
         if write is not None and isinstance(data, dict):
             name = "date_done" if write.state in states.READY_STATES else STORED_AT
             data = {**data, name: write.at.astimezone(self.app.timezone).isoformat()}
+            is_chosen = not RANDOM_UUID.fullmatch(str(data.get("task_id")))
+            if is_chosen and current_attempt.get() and current_tenant.get() != DEFAULT_TENANT:
+                data[_TENANT] = current_tenant.get()
         return super().encode(data)
+
+    def meta_from_decoded(self, meta: Any) -> Any:
+        """Withhold the state of a named tenant's call from a reader who may mean another tenant's call of that id.
+
+        Redis has one key for each id. An error is returned as a failure, because a wait also decodes others' results.
+        """
+        if owner := meta.pop(_TENANT, None):
+            task_id = str(meta["task_id"])
+            owners = {row.tenant_id for row in self.app.outbox.store.results.tasks([task_id], None)}
+            if owners - {owner} or {None, owner}.isdisjoint(tenants_to_search(task_id)):
+                error = InvalidInputError(
+                    f"the result of task {task_id} may be that of another tenant, because Redis keeps one for each "
+                    'id; put the tenant in the id, or use the result backend "outbox"'
+                )
+                return {"task_id": task_id, "status": states.FAILURE, "result": error, "traceback": None}
+        return super().meta_from_decoded(meta)
 
     def get(self, key: Any) -> Any:
         """Return a value. A task that reads a result waits for Redis, as in Celery."""

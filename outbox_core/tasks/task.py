@@ -36,7 +36,7 @@ from outbox_core.tasks import framework
 from outbox_core.tasks.aliases import validate_by_name
 from outbox_core.tasks.awaiting import apply_in_thread, replies_by_message
 from outbox_core.tasks.batched import for_batches, instead_of_function, running_batch
-from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.current import current_attempt, is_before_start
 from outbox_core.tasks.headers import NEW_KEYWORDS
 from outbox_core.tasks.internals import (
     TIME_LIMITS,
@@ -530,7 +530,10 @@ def _before_start(task: Any, before_start: Callable[..., None]) -> Callable[...,
         if instead is not None and instead[0] is task:
             return
         attempt = current_attempt.get()
-        with attempt.postponing() if attempt and attempt.task is task else nullcontext():
+        if attempt is None or attempt.task is not task:
+            before_start(*args, **kwargs)
+            return
+        with attempt.postponing(), assigned(is_before_start, value=True):
             before_start(*args, **kwargs)
 
     return handler

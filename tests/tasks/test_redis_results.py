@@ -8,6 +8,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import redis
 
+from outbox_core import InvalidInputError
+from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.tasks.redis_results import STORED_AT
 from outbox_core.tasks.waits import NoAnswerError
 from tests.waiting import wait_until
@@ -74,3 +76,14 @@ def test_a_write_that_has_timed_out_does_not_overwrite_a_later_one(deploy):
         release.set()
         wait_until(delivered.is_set, 10, "the held write arrives")
         assert state_in(client) == b"later"
+
+
+def test_tenants_with_one_id_do_not_read_each_others_result(deploy):
+    shop = deploy()
+    shop.worker()
+    assert shop.add.apply_async((1, 2), task_id="sum", tenant="acme").get(timeout=30) == 3
+    with assigned(current_tenant, "initech"):
+        assert isinstance(shop.app.AsyncResult("sum").result, InvalidInputError)
+    with pytest.raises(InvalidInputError, match="put the tenant in the id"):
+        shop.add.apply_async((3, 4), task_id="sum", tenant="globex").get(timeout=30)
+    assert shop.add.apply_async((3, 4), task_id="globex-sum", tenant="globex").get(timeout=30) == 7

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from contextlib import suppress
 from functools import partial, wraps
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from celery.exceptions import Retry
 
+from outbox_core.common.system import retry_transient
 from outbox_core.common.tracebacks import add_outer_frames
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.engine.run.branches import current_branches
@@ -17,7 +19,7 @@ from outbox_core.errors import (
     ConfigurationError,
     InvalidInputError,
 )
-from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.current import current_attempt, is_before_start
 from outbox_core.tasks.internals import wrap_inside_autoretry
 from outbox_core.tasks.output.writing import RunOutput
 from outbox_core.tasks.sql.uses import refusal_of
@@ -157,12 +159,21 @@ class RunSteps:
                 f"task {self._task.name}: {call.what} is not made, because its asyncio task has outlived the run, and "
                 "the next run starts it again; start that task in a TaskGroup or, if runs share it, in the lifespan"
             )
-        if not self._state.body_started or self._state.body_ended or not self._may_have_steps:
+        is_aside = is_before_start.get() or current_attempt.get() is None
+        if not (self._state.body_started or is_aside) or self._state.body_ended or not self._may_have_steps:
             return call.send()
         with self._lock:
             log = self.log
             sent = self.sent = log.sent if log else self.sent or SentCalls()
-        return send_once(log, call) if log else sent.make(call, digest_of(call))
+        if not is_aside:
+            return send_once(log, call) if log else sent.make(call, digest_of(call))
+        if log and log.gate.in_progress:  # The thread works for a step.
+            return call.send()
+        run = self._run
+        if run.call.workflow and run.call.workflow.sent:
+            load = partial(sent.load, run.call.workflow.sent, run.store.effects.chunks)
+            retry_transient(run.runtime.clock, math.inf, load)
+        return sent.make_aside(call, is_behind=self._section() is None if log else self.opens_before_body)
 
     @property
     def _may_have_steps(self) -> bool:

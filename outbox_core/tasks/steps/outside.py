@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import assigned
 from outbox_core.tasks.current import current_attempt, current_step
 from outbox_core.tasks.sending.joining import transaction_of
+from outbox_core.tasks.threads import active_runs, runs_beside_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -42,14 +43,21 @@ class Outgoing(NamedTuple, Generic[_T]):
 
 def is_made_by_task() -> bool:
     """Return whether a call must go through `send_once`. It is False again while that function sends the call."""
-    return current_attempt.get() is not None and not _is_covered.get()
+    return not _is_covered.get() and bool(current_attempt.get() or (active_runs and _attempt_of_thread()))
 
 
 def send_once(call: Outgoing[_T]) -> _T:
     """Make a call, unless an earlier run of the task has. Raises if the task must not make it."""
+    attempt = current_attempt.get() or _attempt_of_thread()
     with assigned(_is_covered, value=True):
-        result: _T = cast("CurrentAttempt", current_attempt.get()).send_once(call)
+        result: _T = attempt.send_once(call) if attempt else call.send()
     return result
+
+
+def _attempt_of_thread() -> CurrentAttempt | None:
+    """Return the only run that can have started this thread, which lacks the context of a run."""
+    runs = runs_beside_thread()
+    return runs[0].get(current_attempt) if len(runs) == 1 else None
 
 
 def should_revoke() -> bool:

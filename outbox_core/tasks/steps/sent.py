@@ -69,6 +69,10 @@ class _Place(NamedTuple):
     what: str
 
 
+_ASIDE = _Place("aside", in_handler=False, what="any")
+"""The place of a call by `before_start`, or by a thread that lacks the run's context. It is no part of the path."""
+
+
 @dataclass
 class _Section:
     """The calls that a run has made between two steps."""
@@ -139,6 +143,7 @@ class SentCalls:
         """The steps whose function only makes a call, as `mail.delay` does."""
         self._unmatched: dict[_Place, dict[str, deque[str]]] = {}
         """The results of the recorded calls, by their place and hash."""
+        self._aside: dict[str, deque[str]] = {}
         self._positions: dict[_Place, int] = {}
         """The position of the step that has followed each place."""
         self._raised: set[tuple[_Place, str]] = set()
@@ -156,7 +161,9 @@ class SentCalls:
     # The calls of earlier runs
 
     def load(self, records: Mapping[int, SentRecord], read: Callable[[Sequence[str]], Mapping[str, str]]) -> None:
-        """Take over the stored records. `read` returns the texts of chunks."""
+        """Take over the stored records, unless that was done already. `read` returns the texts of chunks."""
+        if self.has_records:
+            return
         ids = [record.chunk_id for record in records.values() if record.chunk_id]
         texts = read(ids) if ids else {}
         if not texts.keys() >= set(ids):
@@ -178,6 +185,7 @@ class SentCalls:
                 else:
                     unmatched[place][digest].append(result)
                     self._positions[place] = record.position
+        self._aside = unmatched.pop(_ASIDE, {})
         self._unmatched = dict(unmatched)
 
     def _place(self, what: str) -> _Place:
@@ -269,9 +277,21 @@ class SentCalls:
 
     # The calls of this run
 
-    def make(self, call: Outgoing[Any], digest: str) -> Any:
+    def make_aside(self, call: Outgoing[Any], *, is_behind: bool) -> Any:
+        """Skip a call from `_ASIDE` that has a record, or else make it. The run `is_behind` what it has stored.
+
+        Such a call never stops the task. With new arguments it can be meant for every run, or be that of other code.
+        """
+        digest = digest_of(call)
+        with self._lock:
+            recorded = results.popleft() if (results := self._aside.get(digest)) else None
+        if recorded:
+            return call.restore(json.loads(recorded))
+        return call.send() if is_behind else self.make(call, digest, _ASIDE)
+
+    def make(self, call: Outgoing[Any], digest: str, place: _Place | None = None) -> Any:
         """Make a call, and return its result."""
-        place = self._place(call.what)
+        place = place or self._place(call.what)
         try:
             result = call.send()
         except BaseException:

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import count
@@ -618,3 +619,39 @@ def test_a_shutdown_leaves_a_clean_up_call_to_the_next_run(service, monkeypatch)
     monkeypatch.setattr(service.outbox.tasks, "is_leaving", lambda: next(answers, False))
     service.start(partial(releasing, service, lambda step: service.do(step, "ship")))
     assert (service.state, service.done) == ("succeeded", ["ship", "release"])
+
+
+# Calls by `before_start`, and by threads that lack the task's context
+
+
+def in_thread(function, *args):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function, *args).result()
+
+
+def test_a_thread_makes_each_call_once(timed, kit, service):
+    ids = []
+
+    def code(step):
+        for _ in range(3):
+            ids.append(in_thread(timed.value.delay, "mail").id)
+            step.run("inside", in_thread, lambda: timed.value.delay("mail").id)
+            step.sleep("pause", 1)
+
+    service.start(code)
+    kit.run_to_the_end()
+    assert (service.state, service.done, len(set(ids))) == ("succeeded", ["mail"] * 6, 3)
+
+
+def test_before_start_repeats_only_a_call_with_new_arguments(timed, kit):
+    runs = count()
+
+    def before_start(*_args):
+        timed.value.delay("started")
+        timed.value.delay(f"run {next(runs)}")
+
+    service = Service(timed, before_start=before_start)
+    service.start(lambda step: [step.sleep("pause", 1) for _ in range(2)])
+    assert len(service.row.document["sent"]) == 1
+    kit.run_to_the_end()
+    assert (service.state, sorted(service.done)) == ("succeeded", ["run 0", "run 1", "run 2", "started"])
