@@ -41,6 +41,10 @@ _MAX_DEFER_S = 1.0
 
 _MIN_DELAY_S = 1e-6
 
+_GRACE_S = 0.05
+"""If a step's alarm is handled this late, C code that it could not interrupt has finished. The step then has as long
+again to return, because a retry would repeat the effect of that code, such as a statement that psycopg2 committed."""
+
 _FRAGILE = (
     # These would swallow the error, or report it as another.
     "celery.utils.saferepr.",
@@ -164,7 +168,7 @@ class SignalInterrupt(Interrupt):
         seconds = period.total_seconds()
         if _timer.is_foreign_within(seconds):
             return nullcontext()
-        return _AlarmBlock([_Alarm(error, seconds, seconds, self._may_interrupt)])
+        return _AlarmBlock([_Alarm(error, seconds, seconds, self._may_interrupt, has_grace=True)], _Reminder(seconds))
 
     def relaying(self, error: type[Exception]) -> AbstractContextManager[None]:
         """Return a context manager that uses the timer only if the error is deferred, or a finalizer discards it."""
@@ -186,6 +190,7 @@ class _Alarm:
     may_interrupt: Callable[[FrameType | None], bool]
     args: tuple[object, ...] = ()
     max_defer_s: float = _MAX_DEFER_S
+    has_grace: bool = False
     due_at: float = math.inf
 
     def is_safe_in(self, frame: FrameType | None) -> bool:
@@ -228,12 +233,20 @@ class _Timer:
             if due_at < math.inf:
                 signal.setitimer(signal.ITIMER_REAL, max(due_at - time.monotonic(), _MIN_DELAY_S), interval_s)
 
-    def ring(self, _number: int, frame: FrameType | None) -> None:
+    def ring(self, number: int, frame: FrameType | None) -> None:
         # Raising while the alarms change could leave the timer running. It rings again after _REPEAT_S.
         if not self.alarms or (frame is not None and frame.f_code in _OWN_CODE):
             return
         alarm = min(self.alarms, key=attrgetter("due_at"))
-        if not alarm.is_safe_in(frame) and time.monotonic() < alarm.due_at + alarm.max_defer_s:
+        late_s = time.monotonic() - alarm.due_at
+        if number != signal.SIGALRM and late_s < 0:
+            return
+        if alarm.has_grace and late_s > _GRACE_S:
+            alarm.has_grace = False
+            alarm.due_at = time.monotonic() + _GRACE_S
+            self.update()
+            return
+        if not alarm.is_safe_in(frame) and late_s < alarm.max_defer_s:
             signal.setitimer(signal.ITIMER_REAL, _DEFER_S, _REPEAT_S)
             return
         alarm.due_at = time.monotonic() + alarm.period_s
@@ -256,14 +269,18 @@ _timer = _Timer()
 class _AlarmBlock:
     """Applies alarms to a block in the main thread."""
 
-    def __init__(self, alarms: list[_Alarm]) -> None:
+    def __init__(self, alarms: list[_Alarm], reminder: _Reminder | None = None) -> None:
         self._alarms = alarms
+        self._reminder = reminder
         self._usable = hasattr(signal, "setitimer") and threading.current_thread() is threading.main_thread()
         self._outer_count = len(_timer.alarms)
         self._previous_hook = sys.unraisablehook
 
     def __enter__(self) -> None:
         if self._usable:
+            if self._reminder:
+                signal.signal(signal.SIGVTALRM, _timer.ring)
+                self._reminder.__enter__()
             sys.unraisablehook = self.on_discarded
             for alarm in self._alarms:
                 alarm.due_at = time.monotonic() + alarm.first_s
@@ -276,6 +293,8 @@ class _AlarmBlock:
             _timer.update()
             if sys.unraisablehook == self.on_discarded:
                 sys.unraisablehook = self._previous_hook
+        if self._usable and self._reminder:
+            self._reminder.__exit__()
 
     def on_discarded(self, unraisable: sys.UnraisableHookArgs) -> None:
         """Raise an alarm's error again if it has interrupted a finalizer, such as `AsyncResult.__del__`."""
@@ -334,3 +353,15 @@ class Heartbeat(ABC):
     @abstractmethod
     def _beat(self) -> None:
         """Renew until `_stopped_within` returns True."""
+
+
+class _Reminder(Heartbeat):
+    """Rings with another signal after each period, because a function's own `signal.alarm` replaces the timer."""
+
+    def __init__(self, period_s: float) -> None:
+        super().__init__("outbox-time-limit")
+        self._period_s = period_s
+
+    def _beat(self) -> None:
+        while not self._stopped_within(self._period_s + _GRACE_S):
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGVTALRM)

@@ -37,6 +37,8 @@ _Path = tuple[str | tuple[object], ...]
 
 _cached_adapter = lru_cache(maxsize=1_000)(TypeAdapter)
 
+_SIMPLE = {str, bool, int, float, date, datetime, time}
+
 _FORMS = list(product(("", "exclude_defaults", "exclude_unset"), ("json", "python"), ("names", "aliases", "by_name")))
 """The ways to store a result, best first. Defaults are stored if they are valid, so that every run sees the same."""
 
@@ -64,8 +66,8 @@ class ResultType:
                 stored, notes = self._dump(valid, *form)
                 loaded = dict(_parts(self._load(stored, notes)))
                 made = dict(_made_again(loaded, omits=bool(form[0])))
-                # Private text may be a secret, so it is not stored. Unless it is a constant, it may change later.
-                unstored = [path for path, is_private in made.items() if is_private and type(loaded[path]) is str]
+                # What is not stored may change later, unless it is a constant.
+                unstored = [path for path, is_stored in made.items() if not is_stored]
                 changed = _first_change(loaded, given)
                 if changed is None:
                     changed = next((path for path in unstored if loaded[path] is not given[path]), None)
@@ -169,15 +171,19 @@ def _factories(part: Any) -> dict[str, bool]:
 
 
 def _made_again(loaded: Mapping[_Path, Any], *, omits: bool) -> Iterator[tuple[_Path, bool]]:
-    """Yield the paths of the simple values that factories have made, such as today's date, as `_factories` marks them.
+    """Yield the paths of the simple values that factories have made, such as today's date, and whether to store each.
 
+    Private text may be a secret, so it is not stored, and nor are the items of a private container.
     A dataclass does not record which of its fields were given, so all count if the form `omits` some.
     """
     for path, part in loaded.items():
         for name, is_private in _factories(part).items():
             was_given = name in part.model_fields_set if isinstance(part, BaseModel) else not omits
-            if not was_given and type(loaded.get((*path, name))) in {str, bool, int, float, date, datetime, time}:
-                yield (*path, name), is_private
+            value = None if was_given else loaded.get((*path, name))
+            if type(value) in _SIMPLE:
+                yield (*path, name), not (is_private and type(value) is str)
+            elif is_private:
+                yield from ((inner, False) for inner, item in _parts(value, (*path, name)) if type(item) in _SIMPLE)
 
 
 def _text(path: _Path) -> str:

@@ -338,6 +338,7 @@ def test_a_default_factory_does_not_decide_the_value_in_a_later_run():
         month: int = Field(default_factory=lambda: today.month, exclude=True)
         token: str = Field(default_factory=lambda: "hunter2", exclude=True)
         errors: list[str] = Field(default_factory=list, exclude=True)
+        roles: list[str] = Field(default_factory=lambda: ["reader"], exclude=True)
         _day: date = PrivateAttr(default_factory=lambda: today)
         _seen: list[str] = PrivateAttr(default_factory=list)
 
@@ -352,6 +353,10 @@ def test_a_default_factory_does_not_decide_the_value_in_a_later_run():
 
 class Stamped(BaseModel):
     stamp: str = Field(default_factory=lambda: f"in {datetime.now(UTC).year // 1_000}000s", exclude=True)
+
+
+class Dated(BaseModel):
+    days: list[date] = Field(default_factory=lambda: [datetime.now(UTC).date()], exclude=True)
 
 
 def with_seen():
@@ -379,6 +384,7 @@ def with_note():
         (Private, with_note(), "_note"),
         (Private, with_seen(), "_seen"),
         (Stamped, Stamped(), "stamp"),
+        (Dated, Dated(), "days"),
         (list[Login], [Login.model_validate({"token": "hunter2"})], "token"),
         (Price, Price(cents=2), "cents"),
         # Only pydantic's JSON can hold a set of models, and only its Python form can hold NaN.

@@ -1,10 +1,12 @@
 """What becomes of a step that passes its `soft_time_limit`, and of a limit that arrives in the outbox's own code."""
 
 import asyncio
+import signal
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from types import SimpleNamespace
 
+import psycopg2
 import pytest
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
 from kombu import serialization
@@ -14,6 +16,7 @@ from outbox_core.common.system import SignalInterrupt, SystemClock
 from outbox_core.engine.model.cancellation import current_check
 from outbox_core.tasks.steps.sent import digest_of
 from outbox_core.tasks.steps.time_limit import with_time_limit
+from tests.stores.postgres.deployment import postgres_server
 
 pytestmark = pytest.mark.promise("T31")
 
@@ -149,3 +152,29 @@ def test_a_limit_that_arrives_in_the_repr_of_an_argument_reaches_the_caller():
     argument = type("Lazy", (), {"__repr__": raising(SoftTimeLimitExceeded()), "__str__": lambda _: "lazy"})()
     with pytest.raises(SoftTimeLimitExceeded):
         digest_of(SimpleNamespace(what="mail", identity=lambda: [argument]))
+
+
+def test_the_functions_own_alarm_does_not_cancel_the_limit():
+    def function():
+        previous = signal.signal(signal.SIGALRM, signal.SIG_IGN)
+        signal.alarm(30)
+        signal.alarm(0)
+        signal.signal(signal.SIGALRM, previous)
+        time.sleep(60)
+
+    with pytest.raises(SoftTimeLimitExceeded):
+        limited(function)()
+
+
+@pytest.mark.long
+def test_a_query_that_cannot_be_interrupted_keeps_its_result_but_a_loop_of_them_ends():
+    with postgres_server() as server, closing(psycopg2.connect(server.url)) as connection:
+
+        def query(times):
+            for _ in range(times):
+                connection.cursor().execute("SELECT pg_sleep(0.3)")
+            return "done"
+
+        assert limited(query)(1) == "done"
+        with pytest.raises(SoftTimeLimitExceeded):
+            limited(query)(100)
