@@ -95,7 +95,7 @@ def call_for_display(effect: StoredEffect) -> dict[str, Any]:
     if not effect.has_message and effect.event_fields is not None:
         call["kwargs"] = {**effect.event_fields, "event": effect.event_id}
     args = call.get("args")
-    if isinstance(args, list) and effect.name == DELIVER:
+    if isinstance(args, list) and effect.name.startswith(DELIVER):
         # The last argument is a signal's value, and this call does not say whether its recipient hides values.
         args[-1:] = [_HIDDEN]
     if effect.has_origin or effect.is_match:

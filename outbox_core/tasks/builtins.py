@@ -5,7 +5,8 @@ Operators see them in listings under these names:
 - `outbox.chord_check` finds that all members have ended, and `outbox.chord_end` calls the body or its error links.
 - `outbox.fail_canvas` fails the rest of a canvas whose follow-on task has the id of a stored task.
 - `outbox.publish` publishes an ordinary task after a commit, or one that the broker did not take.
-- `outbox.signal` delivers a signal that was sent in a transaction.
+- `outbox.signal` delivers a signal that was sent in a transaction, and `outbox.signal_entity` one that was sent to a
+  signature and has to wait.
 - `outbox.revoke` revokes the tasks that a revoked or cancelled one was waiting for.
 - `outbox.end_canvas` stores results for the tasks after a stopped one, and calls a deadline's error links.
 - `outbox.end_replaced` ends a task that a chain has replaced, if that chain stops before its last task, and
@@ -23,8 +24,10 @@ Operators see them in listings under these names:
 
 from __future__ import annotations
 
+import json
 import logging
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
@@ -83,7 +86,7 @@ from outbox_core.engine.workflows.ending import (
 from outbox_core.engine.workflows.steps import DELIVER, Signal
 from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.engine.workflows.store.unread import report_unread_signals
-from outbox_core.errors import DefinitiveError, RetryLater, TransientError
+from outbox_core.errors import CallEndedError, DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import CALLERS_TAGS
 from outbox_core.tasks.canvas.batches import held_calls
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
@@ -97,6 +100,7 @@ from outbox_core.tasks.canvas.unreached import still_to_come
 from outbox_core.tasks.current import current_attempt, current_inline_call
 from outbox_core.tasks.display import parameters_of
 from outbox_core.tasks.headers import context_headers
+from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.internals import publisher
 from outbox_core.tasks.no_broker import has_no_broker, ordinary_call_error
 from outbox_core.tasks.own_tasks import own_class
@@ -112,9 +116,10 @@ from outbox_core.tasks.sending.tags import holds_tags
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.merged import COPY_RESULT, followed
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
-from outbox_core.tasks.sql.rows import STORE_CHUNK
+from outbox_core.tasks.sql.rows import STORE_CHUNK, decode_calls
 from outbox_core.tasks.steps.calls import end_call
-from outbox_core.tasks.steps.signalling import deliver_signal
+from outbox_core.tasks.steps.delivering import deliver_signal
+from outbox_core.tasks.steps.entities import SIGNAL_ENTITY, send_to_entity
 from outbox_core.tasks.task import DurableTask, is_durable, mapped_task, outbox_of
 from outbox_core.tasks.waits import NotTakenError
 from outbox_core.telemetry.meters import Alarm, Target, TargetKind
@@ -166,6 +171,7 @@ def register_builtins(app: Any) -> None:
     app.task(name=FAIL_CANVAS, serializer="json", **quiet, **brief)(_fail_canvas)
     app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet, **brief)(_store_result)
     app.task(name=DELIVER, autoretry_for=(TransientError,), **plain, **brief)(_deliver)
+    app.task(name=SIGNAL_ENTITY, autoretry_for=(TransientError,), **plain, **brief)(_signal_entity)
     app.task(name=REVOKE_CHILDREN, autoretry_for=(TransientError,), **plain)(_revoke_children)
     app.task(name=UNDO, autoretry_for=(TransientError,), retry_backoff_max=10, **plain)(_undo)
     app.task(name=END_CANVAS, autoretry_for=(TransientError,), **plain)(_end_canvas)
@@ -469,6 +475,20 @@ def _deliver(self: _OwnTask, task_id: str, signal_id: str, name: str, value: str
         run.announce(str(run.effect.queue))
     else:
         _logger.warning("task %s finished before its signal %r was delivered", task_id, signal.name)
+
+
+def _signal_entity(self: _OwnTask, _task_name: str, signal_id: str, name: str, hidden: list[Any]) -> None:
+    """Pass a signal to an entity, once the signal's transaction has committed and an ending call has ended."""
+    run = self.attempt.run
+    value, calls = hidden
+    waited = run.now() - run.effect.created_at
+    call = replace(decode_calls(calls, waited)[0], task_id=new_task_id(self.app), relayed=False)
+    signal = Signal(signal_id, name, json.dumps(value, ensure_ascii=False), run.effect.created_at)
+    try:
+        send_to_entity(self.app.outbox.store, run.runtime, call, signal, may_repeat=True, is_late=True)
+    except CallEndedError as error:
+        countdown = min(_FIRST_CHECK_S + waited.total_seconds() / 10, _LONGEST_CHECK_S)
+        raise self.retry(countdown=countdown, exc=error) from None
 
 
 def _revoke_children(self: _OwnTask, *ids: str) -> None:

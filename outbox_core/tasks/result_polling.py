@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 
 _ROUND_S = 0.05
+_ROUND_S_PER_READ = 0.002
+"""Rounds are this far apart for each waiting read, and at most `_ROUND_S`, so that a lone caller is not delayed."""
 _SPARE_ROUNDS = 4
 """A round is two commands. After a quiet time, this many rounds may follow each other more closely."""
 
@@ -134,7 +136,7 @@ class ResultPoller:
                 if wait_s > 0:
                     self._changed.wait(wait_s)
                     continue
-                self._paced_until = max(self._paced_until, now) + _ROUND_S
+                self._paced_until = max(self._paced_until, now) + min(len(self._reads) * _ROUND_S_PER_READ, _ROUND_S)
                 due = []
                 while self._reads and self._reads[0].at <= now:
                     due.append(heapq.heappop(self._reads))

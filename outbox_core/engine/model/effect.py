@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.states import Edge
     from outbox_core.engine.workflows.chord_writes import ChordMember, ChordWrite
     from outbox_core.engine.workflows.places import Place
-    from outbox_core.engine.workflows.steps import Workflow
+    from outbox_core.engine.workflows.steps import Signal, Workflow
 
 
 BOARD = "board"
@@ -534,6 +534,8 @@ class NewTask:
     """Whether it replaces the holder of an ordering key, and becomes the holder. It then has no `key` of its own."""
     unique: Unique | None = None
     """How it is merged with other calls."""
+    signal: Signal | None = None
+    """The signal for which a unique call is made. It is stored with the call, unless that is merged or staged."""
     merged_calls: int = 0
     """How many other calls of the same write were merged into it."""
     origin: Origin | None = None

@@ -394,7 +394,7 @@ class StoredEffect:
 
     @property
     def debounce_key(self) -> str:
-        """The unique key of a debounced task. Unlike `unique_key`, it is kept when an operator retries the task."""
+        """The unique key of a debounced task, unless a retry has chosen other arguments."""
         return stored_text(self.document, "debounce_key")
 
     @property

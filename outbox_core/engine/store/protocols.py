@@ -406,6 +406,9 @@ class EffectStore(EffectWriter, Protocol):
         Returns None if that is not possible, for example because the key has no task, or its task has been claimed.
         """
 
+    def unique_task(self, key: str) -> str | None:
+        """Return the id of an unfinished task that has a unique key and was not revoked, or None."""
+
     def newer_call(self, task_id: str, key: str) -> str | None:
         """Return the message of the newest task that supersedes `task_id` under a debounce key, or None.
 

@@ -258,7 +258,10 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     """Return the fields that are reset when an effect starts again, for example after an operator's retry."""
     fields: dict[str, Any] = {}
     if edge.attempts is Attempts.RESET:
-        fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
+        fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE"}
+        is_unique = {"$gte": ["$unique_key", "0"]}  # A key is hexadecimal, and UNMERGED sorts before the digits.
+        fields["unique_key"] = {"$cond": [is_unique, "$unique_key", "$$REMOVE"]}
+        fields["may_have_run"] = {"$cond": [is_unique, True, "$may_have_run"]}
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
         fields |= {"terminated": "$$REMOVE", OVERDUE: "$$REMOVE", "step_retries": "$$REMOVE"}
         fields |= {"in_transaction": "$$REMOVE", "refusals": "$$REMOVE", "without_undo": "$$REMOVE"}

@@ -16,7 +16,7 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.lookup import by_tenant
-from outbox_core.tasks.steps.signalling import send_signal
+from outbox_core.tasks.steps.delivering import send_signal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -429,6 +429,15 @@ _UNIQUE = (
     ),
 )
 
+_FAILED_UNIQUE = {"unique_key": {"$gt": ""}, "state": State.FAILED.value}
+_ENTITIES = (
+    Collection(
+        name="trigger_effects",
+        # The failed tasks of a unique key.
+        indexes=(_index("failed_by_unique_key", "unique_key", "tenant_id", partialFilterExpression=_FAILED_UNIQUE),),
+    ),
+)
+
 _DEAD: dict[str, Any] = {"partialFilterExpression": {"state": State.FAILED.value}}
 _OPERATING = (
     Collection(
@@ -820,6 +829,8 @@ STEPS = (
     SchemaStep(number=34, name="progress", collections=_PROGRESS, needed=False),
     # Until this is applied, only the keys of a queue's first calls and of its lines take turns.
     SchemaStep(number=35, name="key_turns", collections=_KEY_TURNS, needed=False),
+    # Until this is applied, a signal that starts an entity reads all of its tenant's failed effects.
+    SchemaStep(number=36, name="entities", collections=_ENTITIES, needed=False),
 )
 
 

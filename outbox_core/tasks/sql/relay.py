@@ -46,7 +46,7 @@ from outbox_core.tasks.sql.holding import Hold, LockLostError
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.sql.skipped import RowKeys, SkippedRows, keys_of
-from outbox_core.tasks.steps.signalling import send_signal
+from outbox_core.tasks.steps.delivering import send_signal
 from outbox_core.tasks.undo.failed import revoke_failed
 
 if TYPE_CHECKING:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import Id, as_id, task_key
 from outbox_core.common.limits import as_duration
 from outbox_core.common.times import real_monotonic
+from outbox_core.engine.keys.unique import unique_of
 from outbox_core.errors import (
     AskRefusedError,
     CallEndedError,
@@ -23,7 +24,9 @@ from outbox_core.tasks import framework
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
 from outbox_core.tasks.sending.joining import transaction_of
-from outbox_core.tasks.steps.signalling import SignalMethods, find_recipient
+from outbox_core.tasks.steps.delivering import find_recipient
+from outbox_core.tasks.steps.entities import Signature, route_key, target_of
+from outbox_core.tasks.steps.signalling import SignalMethods
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -41,7 +44,7 @@ class AskMethods(SignalMethods):
 
     def ask(
         self,
-        task_id: Id,
+        task_id: Id | Signature,
         name: str,
         value: object = None,
         *,
@@ -63,7 +66,7 @@ class AskMethods(SignalMethods):
 
     async def aask(
         self,
-        task_id: Id,
+        task_id: Id | Signature,
         name: str,
         value: object = None,
         *,
@@ -85,40 +88,59 @@ class _Question:
     """The signal of one `ask`, and the reads of its reply."""
 
     def __init__(
-        self, outbox: AskMethods, task_id: Id, timeout: Duration, signal_id: Id | None, tenant: Id | None
+        self, outbox: AskMethods, whom: Id | Signature, timeout: Duration, signal_id: Id | None, tenant: Id | None
     ) -> None:
+        if transaction_of(None, outbox) is not None or framework.current().has_open_block():
+            raise InvalidInputError("ask cannot be inside a transaction, because its signal would wait for the commit")
         self._outbox = outbox
-        self._task_id = as_id(task_id)
+        self._target = target = target_of(whom, tenant)
         self._signal_id = outbox.runtime.entropy.token() if signal_id is None else as_id(signal_id)
         self._tenant = None if tenant is None else as_id(tenant)
+        self._task_id = target if isinstance(target, str) else ""
+        """For an entity, the id in the signal's route. It is "" while the signal waits for an ending call."""
+        self._route = ""
+        if not isinstance(target, str):
+            self._tenant = target.tenant_id
+            self._route = route_key(target, self._signal_id)
         self._timeout_s = as_duration(timeout, "timeout").total_seconds()
         self._began_at = real_monotonic()
         self._task: Recipient | None = None
         self._needs = Needs()
-        if transaction_of(None, outbox) is not None or framework.current().has_open_block():
-            raise InvalidInputError("ask cannot be inside a transaction, because its signal would wait for the commit")
-        own = attempt.run.effect if (attempt := current_attempt.get()) else None
-        if own and own.task_id == self._task_id and self._tenant in {None, own.tenant_id}:
-            raise InvalidInputError(f"task {own.name} cannot ask its own call, which could not reply while it waits")
 
     def send(self, name: str, value: object) -> None:
         """Send the signal. The test kit then runs what is due, and no later reply can come."""
         outbox = self._outbox
-        if outbox.signal(self._task_id, name, value, signal_id=self._signal_id, tenant=self._tenant) is False:
-            task = self._find()
+        self._refuse_own_call()
+        is_first = outbox._signal(self._target, name, value, self._signal_id, self._tenant, None) is not False  # noqa: SLF001 - not for applications
+        if is_first and Context().run(outbox._settle_in_test):  # noqa: SLF001 - as above
+            self._timeout_s = 0
+        task = self._task = self._find(Fetched(outbox.store.results))
+        if not is_first:
             if task is not None and task.revoked and not task.has_signal:
                 raise CallEndedError(f"task {task.task_id} has been cancelled, so it takes no signals")
             raise InvalidInputError(f"task {self._task_id} has had another signal with the id {self._signal_id!r}")
-        if Context().run(outbox._settle_in_test):  # noqa: SLF001 - not for applications
-            self._timeout_s = 0
-        self._task = self._find()
-        if self._task is not None:
-            self._needs.asked = {self._key(self._task)}
+        if task is not None:
+            self._needs.asked = {self._key(task)}
 
-    def _find(self) -> Recipient | None:
-        """Return the call, unless it is not stored yet or cannot be read now."""
+    def _refuse_own_call(self) -> None:
+        attempt, target = current_attempt.get(), self._target
+        if attempt is None or self._tenant not in {None, attempt.run.effect.tenant_id}:
+            return
+        own = attempt.run.effect
+        task_id = target if isinstance(target, str) else attempt.run.store.effects.unique_task(unique_of(target).key)
+        if task_id == own.task_id:
+            raise InvalidInputError(f"task {own.name} cannot ask its own call, which could not reply while it waits")
+
+    def _find(self, fetched: Fetched) -> Recipient | None:
+        """Return the call, unless it is not known yet or cannot be read now."""
         with suppress(EffectNotFoundError, TransientError):
-            return find_recipient(self._outbox.store, self._tenant, self._task_id, self._signal_id, None)
+            if self._route and (route := fetched.values([self._route]).get(self._route)):
+                self._task_id = route.text
+            if self._task_id:
+                task = find_recipient(self._outbox.store, self._tenant, self._task_id, self._signal_id, None)
+                if task.has_signal or not self._route:
+                    return task
+                self._task_id = ""
         return None
 
     def _key(self, task: Recipient) -> tuple[str, str]:
@@ -131,7 +153,7 @@ class _Question:
         return poller_of(self._outbox).submit(self._needs, self._read, pause_s)
 
     def _read(self, fetched: Fetched) -> str:
-        task = self._task = self._task or self._find()
+        task = self._task = self._task or self._find(fetched)
         if task is None:
             return ""
         answer = fetched.answers([self._key(task)])[self._key(task)]
@@ -146,7 +168,8 @@ class _Question:
         """Raise NoReplyYetError if the timeout has passed."""
         if real_monotonic() - self._began_at >= self._timeout_s:
             advice = f"to wait longer, ask again with signal_id={self._signal_id!r}"
-            error = NoReplyYetError(f"task {self._task_id} has not replied yet; {advice}")
+            whom = self._target if isinstance(self._target, str) else self._task_id or self._target.bot_id
+            error = NoReplyYetError(f"task {whom} has not replied yet; {advice}")
             error.task_id = self._task_id
             error.signal_id = self._signal_id
             raise error

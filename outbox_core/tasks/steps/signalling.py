@@ -1,68 +1,47 @@
-"""Send a signal to a durable task.
-
-Outside a transaction, it is written to the task's effect at once. In one, that write would lock the effect, and with it
-the grouped writes of workers, for as long as the caller pleases. So a call of `DELIVER` is stored instead.
-"""
+"""`outbox.signal`: find the way by which a signal reaches its task. `delivering.py` and `entities.py` store it."""
 
 from __future__ import annotations
 
 import json
 from contextlib import suppress
 from functools import partial
-from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from outbox_core.base import OutboxBase
-from outbox_core.common.check_catalogue import Check
-from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id, require_id, task_key
+from outbox_core.common.ids import Id, as_id, require_event_id, require_id
 from outbox_core.common.payload import require_json, to_json
-from outbox_core.common.reused_ids import ReusedId
-from outbox_core.common.system import retry_transient
-from outbox_core.engine.model.call_messages import read_message
-from outbox_core.engine.model.effect import NewTask
-from outbox_core.engine.model.flow import OrderingKey
-from outbox_core.engine.model.hints import hint_queue
-from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.keys.unique import unique_of
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant, tenants_to_search
 from outbox_core.engine.workflows.steps import (
-    DELIVER,
-    MAX_SIGNAL_BYTES,
-    MAX_SIGNALS,
     Signal,
-    plain_message,
     require_name,
 )
 from outbox_core.errors import (
     AccessDeniedError,
     CallEndedError,
-    ContentionError,
     EffectNotFoundError,
-    InvalidInputError,
-    OutboxError,
     UnreachableError,
 )
-from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
-from outbox_core.tasks.sending.reused import read_duplicates
-from outbox_core.tasks.sending.same_arguments import has_other_value
 from outbox_core.tasks.sending.storing import enqueue_tasks
-from outbox_core.tasks.sql.merged import followed
-from outbox_core.tasks.sql.rows import SqlSignal, encode_signal, text_of_signals, texts_about
+from outbox_core.tasks.sql.rows import (
+    SqlSignal,
+    encode_calls,
+    encode_signal,
+    text_of_signals,
+    texts_about,
+    texts_of_keys,
+)
+from outbox_core.tasks.steps.delivering import CancelledRecipientError, delivery_call, send_signal
+from outbox_core.tasks.steps.entities import Signature, entity_delivery, entity_key, send_to_entity, target_of
 from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
 if TYPE_CHECKING:
-    from outbox_core.common.checks import Checks
-    from outbox_core.engine.workflows.steps import Recipient
-    from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
-
-
-class CancelledRecipientError(CallEndedError):
-    """The task has been revoked, and no worker has ended it yet."""
+    from outbox_core.engine.model.effect import NewTask
 
 
 class SignalMethods(OutboxBase):
@@ -70,7 +49,7 @@ class SignalMethods(OutboxBase):
 
     def signal(
         self,
-        task_id: Id,
+        task_id: Id | Signature,
         name: str,
         value: object = None,
         *,
@@ -89,18 +68,25 @@ class SignalMethods(OutboxBase):
         task signals an id that another named tenant has chosen. Raises EffectNotFoundError for an unknown task, and
         CallEndedError for one that has ended or closed its inbox.
 
+        In place of the id, pass the signature of a task with `unique_until="finished"`. The signal then goes to the
+        unfinished or failed call with that unique key, or else starts a call. It is never too late.
+
         Returns True if the task has this signal, and False if a different one with its `signal_id` came first.
         Returns None if that is not known, as for a new signal in a transaction. When a task sends a signal to a call
         that is being cancelled, it gets False instead of the error.
         """
+        return self._signal(target_of(task_id, tenant), name, value, signal_id, tenant, session)
+
+    def _signal(
+        self, target: str | NewTask, name: str, value: object, signal_id: Id | None, tenant: Id | None, session: object
+    ) -> bool | None:
         runtime = self.runtime
-        target: str = as_id(task_id)
-        require_event_id(target, "task_id")
         if is_made_by_task():
-            identity = (target, tenant, signal_id or value)
-            send = partial(self.signal, target, name, value, signal_id=signal_id, tenant=tenant, session=session)
+            identity = (target if isinstance(target, str) else unique_of(target).key, tenant, signal_id or value)
+            send = partial(self._signal, target, name, value, signal_id, tenant, session)
             call = Outgoing[bool | None](f"the signal {name!r}", lambda: identity, send, lambda had: had, session)
             return send_once(call)
+        may_repeat = signal_id is not None
         signal_id = runtime.entropy.token() if signal_id is None else as_id(signal_id)
         require_event_id(signal_id, "signal_id")
         require_json(value, "the signal's value", runtime.limits.max_event_bytes)
@@ -113,7 +99,23 @@ class SignalMethods(OutboxBase):
         if within is None:
             check_outside_transactions(self, [signal.name])
         with self._limited_waits():
+            if not isinstance(target, str):
+                return self._signal_entity(target, signal, within, may_repeat=may_repeat)
             return self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within)
+
+    def _signal_entity(self, call: NewTask, signal: Signal, within: object, *, may_repeat: bool) -> bool | None:
+        delivery = entity_delivery(call, signal, self.runtime.entropy.token())
+        rows = partial(encode_calls, [delivery])
+        if self._stored_in_sql(within, rows):
+            return None
+        if within is None and self._stored_behind_rows(texts_of_keys([call, delivery]), rows):
+            return None
+        effects = self.tenant(call.tenant_id).effects
+        if within is None and not effects.count_in_key(entity_key(unique_of(call).key).name):
+            with suppress(CallEndedError):
+                return send_to_entity(self.store, self.runtime, call, signal, may_repeat=may_repeat)
+        enqueue_tasks(self.store, self.runtime, [delivery], within)
+        return None
 
     def _store_signal(self, sent: SqlSignal, within: object) -> bool | None:
         store_batched(sent.task_id)
@@ -143,7 +145,7 @@ class SignalMethods(OutboxBase):
     def _send_ahead(self, sent: SqlSignal, unstored: Unstored, within: object) -> bool | None:
         """Send a signal to a call that is not stored yet. Its delivery takes the same way as the call."""
         first = unstored.first
-        delivery = _delivery(first.tenant_id or current_tenant.get(), sent.task_id, first.queue, sent.signal)
+        delivery = delivery_call(first.tenant_id or current_tenant.get(), sent.task_id, first.queue, sent.signal)
         batch, attempt = current_batch.get(), current_attempt.get()
         match unstored.waits:
             case Waits.IN_BLOCK if batch and batch.add_behind(delivery, within):
@@ -181,7 +183,7 @@ class SignalMethods(OutboxBase):
 
     async def asignal(
         self,
-        task_id: Id,
+        task_id: Id | Signature,
         name: str,
         value: object = None,
         *,
@@ -195,215 +197,3 @@ class SignalMethods(OutboxBase):
             return self.signal(task_id, name, value, signal_id=signal_id, tenant=tenant, session=usable)
 
         return await self._in_thread(send, transaction_of(session, self))
-
-
-def send_signal(
-    store: Store,
-    runtime: Runtime,
-    tenant_id: str | None,
-    task_id: str,
-    signal: Signal,
-    within: object = None,
-    *,
-    is_late: bool = False,
-) -> bool | None:
-    """Store a signal, and return what `Outbox.signal` does. `within` is an OutboxTransaction, a session or None.
-
-    With `is_late`, the sender can no longer be told that the signal was dropped, so a check reports it.
-    """
-    check_duplicate = partial(_check_duplicate, runtime.checks, signal, is_late=is_late)
-
-    def send() -> bool | None:
-        try:
-            recipient = find_recipient(store, tenant_id, task_id, signal.signal_id, within)
-        except EffectNotFoundError:
-            if is_late and _send_to_canvas(store, runtime, tenant_id, task_id, signal, within):
-                return None
-            raise
-        tenant = store.tenant(recipient.tenant_id)
-        if recipient.has_signal:
-            return check_duplicate(*_received(tenant, recipient, signal))
-        earlier = undelivered_signals(tenant, recipient.task_id)
-        try:
-            _require_unfinished(recipient)
-            _require_room(recipient, signal, earlier)
-        except InvalidInputError:
-            if first := _accepted(tenant, recipient, signal, within):
-                return check_duplicate(*first)
-            raise
-        if within is None and not earlier:
-            _write(tenant, recipient, signal)
-            hint_queue(runtime.hints, recipient.tenant_id, recipient.queue)
-            return True
-        is_duplicate = enqueue_tasks(store, runtime, [_delivery_to(recipient, signal)], within)
-        if within is None:
-            _keep_inbox_open(store, recipient, signal)
-        if is_duplicate and (first := _accepted(tenant, recipient, signal, within)):
-            return check_duplicate(*first)
-        return None  # Another signal with its id may still be delivered before it.
-
-    if within is not None:
-        return send()
-    return retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), send)
-
-
-def _keep_inbox_open(store: Store, recipient: Recipient, signal: Signal) -> None:
-    """Keep a run that has not seen a signal's stored delivery from closing the inbox, or raise if it has done so."""
-    while not (recipient.has_signal or store.tenant(recipient.tenant_id).effects.keep_inbox_open(recipient)):
-        recipient = find_recipient(store, recipient.tenant_id, recipient.task_id, signal.signal_id, None)
-        if recipient.is_closed and not recipient.has_signal:
-            _require_unfinished(recipient)
-
-
-def _send_to_canvas(
-    store: Store, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object
-) -> bool:
-    """Store the delivery of a relayed signal whose task comes later in a canvas. Returns False if it does not."""
-    for searched in tenants_to_search(task_id, tenant_id):
-        found = find_unstored(store, lambda _: False, task_id, searched)
-        if found and found.waits in {Waits.FOR_COMMIT, Waits.IN_CANVAS}:
-            enqueue_tasks(
-                store, runtime, [_delivery(found.first.tenant_id, task_id, found.first.queue, signal)], within
-            )
-            return True
-    return False
-
-
-def _accepted(store: TenantStore, recipient: Recipient, signal: Signal, within: object) -> tuple[str, str] | None:
-    """Return the name and the value in the stored call that delivers a signal with this id, if there is one."""
-    calls = read_duplicates(store, [_delivery_to(recipient, signal).task_id], within, with_message=True)
-    if not calls:
-        return None
-    match read_message(calls[0].message).get("args"):
-        case [_task_id, _signal_id, str(name), str(value)]:
-            return name, value
-        case _:  # It has been erased.
-            return "", ""
-
-
-def _received(store: TenantStore, recipient: Recipient, signal: Signal) -> tuple[str, str]:
-    """Return the name and the value of the task's signal with this id. A replaced task may keep only the name."""
-    first_value = ""
-    if recipient.signal_name == signal.name:
-        with suppress(OutboxError):
-            tasks = store.effects.stored([task_key(recipient.tenant_id, recipient.task_id)]).values()
-            received = [one for task in tasks for one in task.signals.values()]
-            first_value = next((one.value for one in received if one.signal_id == signal.signal_id), "")
-    return recipient.signal_name, first_value
-
-
-def _check_duplicate(
-    checks: Checks, signal: Signal, first_name: str, first_value: str, *, is_late: bool
-) -> bool | None:
-    """Return whether a signal is the same as the first one, whose name and value are "" if they are no longer known."""
-    if first_name not in {"", signal.name}:
-        ReusedId("signal", signal.signal_id, signal.name, first_name).fail(checks)
-        return False
-    if has_other_value(signal.value, first_value):
-        if is_late:
-            detail = f"The signal {signal.name!r} came second with its signal_id, and its sender could not be told"
-            checks.report(Check.DUPLICATE_DIFFERS, signal.name, detail, example=signal.signal_id)
-        return False
-    return True if first_value else None
-
-
-def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Signal) -> bool:
-    """Store a signal whose transaction has committed. Returns False if the task is done. Safe to repeat."""
-    recipient = store.effects.recipient(task_id, signal_id=signal.signal_id)
-    if recipient is not None and recipient.has_signal:
-        _check_duplicate(checks, signal, *_received(store, recipient, signal), is_late=True)
-        return True
-    if recipient is not None and recipient.is_closed:  # The delivery fails, so that an operator sees the signal.
-        raise CallEndedError(f"task {task_id} closed its inbox before the signal {signal.name!r} was committed")
-    if recipient is None or not recipient.open:
-        return False
-    _require_room(recipient, signal)
-    _write(store, recipient, signal)
-    return True
-
-
-def undelivered_signals(store: TenantStore, task_id: str) -> int:
-    """Count the committed signals that are not in the task's effect yet."""
-    return store.effects.count_in_key(_delivery_key(task_id).name)
-
-
-def find_recipient(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:
-    """Find a task in the given tenant, or else in the first of those that the sender may mean."""
-    for searched in tenants_to_search(task_id, tenant_id):
-        if recipient := _find_in(store, searched, task_id, signal_id, within):
-            return recipient
-    raise EffectNotFoundError(f"there is no task {task_id}")
-
-
-def _find_in(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient | None:
-    """Find a task in the given tenant, or else in the current one or the only one that has it."""
-    tenant = store.tenant(tenant_id or current_tenant.get())
-    read = partial(tenant.effects.recipient, task_id, signal_id=signal_id)
-    recipient = read()
-    if recipient is None and isinstance(within, OutboxTransaction):
-        recipient = read(within.transaction)
-    elif recipient is None and within is not None:
-        with tenant.transactions.adopt(within) as transaction:
-            recipient = read(transaction)
-    if recipient is None and tenant_id is None:
-        owners = [task.tenant_id for task in store.results.tasks([task_id], latest=True)]
-        if len(owners) > 1:
-            raise InvalidInputError(f"several tenants have a task {task_id}; name the tenant")
-        recipient = store.tenant(owners[0]).effects.recipient(task_id, signal_id=signal_id) if owners else None
-    if recipient is None and (merged := followed(store.results, task_id, tenant_id)):
-        recipient = store.tenant(merged.tenant_id).effects.recipient(merged.task_id, signal_id=signal_id)
-    return recipient
-
-
-def _require_unfinished(recipient: Recipient) -> None:
-    if not recipient.open:
-        raise CallEndedError(f"task {recipient.task_id} has finished, so it takes no signals")
-    if recipient.is_closed:
-        raise CallEndedError(f"task {recipient.task_id} has closed its inbox, so it takes no signals")
-    if recipient.is_undone:
-        raise CallEndedError(f"task {recipient.task_id} has failed and was undone, so it takes no signals")
-    if recipient.revoked:
-        raise CancelledRecipientError(f"task {recipient.task_id} has been cancelled, so it takes no signals")
-
-
-def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) -> None:
-    size = recipient.size + len(signal.value.encode())
-    if recipient.signals + undelivered >= MAX_SIGNALS or size > MAX_SIGNAL_BYTES:
-        raise InvalidInputError(
-            f"task {recipient.task_id} takes at most {MAX_SIGNALS} signals that it has not read, "
-            f"with {MAX_SIGNAL_BYTES} bytes of values"
-        )
-
-
-def _write(store: TenantStore, recipient: Recipient, signal: Signal) -> None:
-    if not store.effects.deliver(recipient, signal):
-        raise ContentionError(f"task {recipient.task_id} changed while a signal was being stored")
-
-
-def _delivery_to(recipient: Recipient, signal: Signal) -> NewTask:
-    return _delivery(recipient.tenant_id, recipient.task_id, recipient.queue, signal)
-
-
-def _delivery(tenant_id: str, task_id: str, queue: str, signal: Signal) -> NewTask:
-    """Return the call that delivers a signal. Its key keeps the order of a task's signals."""
-    sent = {"sent_at": signal.at.isoformat()} if signal.at else None  # A fifth argument would unmask the value.
-    return NewTask(
-        tenant_id=tenant_id,
-        task_id=_delivery_prefix(task_id) + _digest(signal.signal_id),
-        bot_id=DELIVER,
-        message=plain_message(task_id, signal.signal_id, signal.name, signal.value, headers=sent),
-        queue=StoredQueue.parse(queue).name,
-        key=_delivery_key(task_id),
-    )
-
-
-def _delivery_key(task_id: str) -> OrderingKey:
-    return OrderingKey(join_key(TASKS, _delivery_prefix(task_id)), blocks=False)
-
-
-def _delivery_prefix(task_id: str) -> str:
-    return f"signal:{_digest(task_id)}:"
-
-
-def _digest(text: str) -> str:
-    return sha256(text.encode()).hexdigest()[:32]

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from outbox_core.common.limits import as_duration
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import StepTimeoutError
+from outbox_core.tasks.steps.delivering import undelivered_signals
 from outbox_core.tasks.steps.eager import EagerLog
 from outbox_core.tasks.steps.received import Signal
-from outbox_core.tasks.steps.signalling import undelivered_signals
 
 if TYPE_CHECKING:
     from outbox_core.common.limits import Duration

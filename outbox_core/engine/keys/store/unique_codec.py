@@ -50,6 +50,8 @@ def key_fields(call: NewTask, now: datetime) -> dict[str, Any]:
     fields: dict[str, Any] = {"unique_key": unique.key}
     if unique.debounce is not None:
         fields["debounce_key"] = unique.key
+    if call.signal and not unique.is_staged:
+        fields |= {"signals": {"0": {**vars(call.signal), "at": call.signal.at or now}}, "received": 1}
     if unique.is_staged:
         requested = now + replace(call, unique=None).delay(now)
         fields["unique_key"] = unmerged(unique.key)

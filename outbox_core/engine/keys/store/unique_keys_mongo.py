@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pymongo import UpdateOne
@@ -157,6 +158,14 @@ class UniqueKeys(RelativeWrites):
                 state_of_task.staged_id = task["event_id"]
             else:
                 state_of_task.tasks.append(task)
+
+    def _failed_tasks(self, key: StagedKey, transaction: Transaction) -> list[Document]:
+        """Return the first of a key's failed tasks that an operator can still retry, marked as started."""
+        query: dict[str, Any] = {"tenant_id": key.tenant_id, "unique_key": {"$in": [key.unique_key], "$gt": ""}}
+        query |= {"state": State.FAILED.value, "undone_by": None, "revoked": {"$ne": True}}
+        with translated():  # There is no hint, because the index is missing until the schema is applied.
+            found = self._in(transaction, EFFECTS).find(query, TASK_FIELDS, session=transaction.session)
+            return [{**task, "may_have_run": True} for task in sorted(found, key=itemgetter("event_id"))[:1]]
 
     def _refresh(self, states: Sequence[KeyState]) -> None:
         """Read the keys' tasks again outside the transaction, whose snapshot may be old. It will not write them."""

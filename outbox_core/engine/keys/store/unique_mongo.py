@@ -46,6 +46,7 @@ from outbox_core.engine.limits.charges import read_charges
 from outbox_core.engine.model.effect import Enqueued, Origin
 from outbox_core.engine.model.matches import launch_id_of
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES
+from outbox_core.engine.model.states import UNFINISHED
 from outbox_core.engine.model.stopped_loops import LOOP_STOP, loop_keys
 from outbox_core.engine.model.stored_values import StoredValue
 from outbox_core.engine.mongo.client import LINEARIZABLE
@@ -129,6 +130,9 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
             self._search_tasks(undecided, transaction)
         staged = [states[key] for key, calls in by_key.items() if unique_of(calls[0]).is_staged]
         self._refresh(staged)
+        for key, calls in by_key.items():
+            if calls[0].signal and not states[key].tasks:  # A new call's signals would overtake those of a failed one.
+                states[key].tasks = self._failed_tasks(key, transaction)
 
     def _still_to_merge(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> Sequence[NewTask]:
         """Return the tasks without the relayed calls that have a receipt, because those are merged already.
@@ -207,6 +211,11 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         with translated():
             task = effects.find_one(self._with_ids(effect_ids), ["merged_ids"], hint=BY_ID) or {}
         return list(task.get("merged_ids", ()))
+
+    def unique_task(self, key: str) -> str | None:
+        query = {"tenant_id": self._tenant, "unique_key": {"$in": [key], "$gt": ""}, "revoked": {"$ne": True}}
+        query["state"] = {"$in": [state.value for state in UNFINISHED]}
+        return min((task["event_id"] for task in self._find(EFFECTS, query, ["event_id"], latest=True)), default=None)
 
     def newer_call(self, task_id: str, key: str) -> str | None:
         newest_first = dict.fromkeys(pair[1] for pair in reversed(stored_receipts(self._key(key, "receipts"))))

@@ -1,0 +1,265 @@
+"""Store a signal for a durable task.
+
+Outside a transaction, it is written to the task's effect at once. In one, that write would lock the effect, and with it
+the grouped writes of workers, for as long as the caller pleases. So a call of `DELIVER` is stored instead.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.ids import TASKS, join_key, task_key
+from outbox_core.common.reused_ids import ReusedId
+from outbox_core.common.system import retry_transient
+from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.run.running import current_tenant, tenants_to_search
+from outbox_core.engine.workflows.steps import (
+    DELIVER,
+    MAX_SIGNAL_BYTES,
+    MAX_SIGNALS,
+    Signal,
+    plain_message,
+)
+from outbox_core.errors import (
+    CallEndedError,
+    ContentionError,
+    EffectNotFoundError,
+    InvalidInputError,
+    OutboxError,
+)
+from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.tasks.sending.reused import read_duplicates
+from outbox_core.tasks.sending.same_arguments import has_other_value
+from outbox_core.tasks.sending.storing import enqueue_tasks
+from outbox_core.tasks.sql.merged import followed
+from outbox_core.tasks.unstored import Waits, find_unstored
+
+if TYPE_CHECKING:
+    from outbox_core.common.checks import Checks
+    from outbox_core.engine.workflows.steps import Recipient
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+
+
+class CancelledRecipientError(CallEndedError):
+    """The task has been revoked, and no worker has ended it yet."""
+
+
+def send_signal(
+    store: Store,
+    runtime: Runtime,
+    tenant_id: str | None,
+    task_id: str,
+    signal: Signal,
+    within: object = None,
+    *,
+    is_late: bool = False,
+) -> bool | None:
+    """Store a signal, and return what `Outbox.signal` does. `within` is an OutboxTransaction, a session or None.
+
+    With `is_late`, the sender can no longer be told that the signal was dropped, so a check reports it.
+    """
+    check_duplicate = partial(_check_duplicate, runtime.checks, signal, is_late=is_late)
+
+    def send() -> bool | None:
+        try:
+            recipient = find_recipient(store, tenant_id, task_id, signal.signal_id, within)
+        except EffectNotFoundError:
+            if is_late and _send_to_canvas(store, runtime, tenant_id, task_id, signal, within):
+                return None
+            raise
+        tenant = store.tenant(recipient.tenant_id)
+        if recipient.has_signal:
+            return check_duplicate(*_received(tenant, recipient, signal))
+        earlier = undelivered_signals(tenant, recipient.task_id)
+        try:
+            _require_unfinished(recipient)
+            _require_room(recipient, signal, earlier)
+        except InvalidInputError:
+            if first := _accepted(tenant, recipient, signal, within):
+                return check_duplicate(*first)
+            raise
+        if within is None and not earlier:
+            _write(tenant, recipient, signal)
+            hint_queue(runtime.hints, recipient.tenant_id, recipient.queue)
+            return True
+        is_duplicate = enqueue_tasks(store, runtime, [_delivery_to(recipient, signal)], within)
+        if within is None:
+            _keep_inbox_open(store, recipient, signal)
+        if is_duplicate and (first := _accepted(tenant, recipient, signal, within)):
+            return check_duplicate(*first)
+        return None  # Another signal with its id may still be delivered before it.
+
+    if within is not None:
+        return send()
+    return retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), send)
+
+
+def _keep_inbox_open(store: Store, recipient: Recipient, signal: Signal) -> None:
+    """Keep a run that has not seen a signal's stored delivery from closing the inbox, or raise if it has done so."""
+    while not (recipient.has_signal or store.tenant(recipient.tenant_id).effects.keep_inbox_open(recipient)):
+        recipient = find_recipient(store, recipient.tenant_id, recipient.task_id, signal.signal_id, None)
+        if recipient.is_closed and not recipient.has_signal:
+            _require_unfinished(recipient)
+
+
+def _send_to_canvas(
+    store: Store, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object
+) -> bool:
+    """Store the delivery of a relayed signal whose task comes later in a canvas. Returns False if it does not."""
+    for searched in tenants_to_search(task_id, tenant_id):
+        found = find_unstored(store, lambda _: False, task_id, searched)
+        if found and found.waits in {Waits.FOR_COMMIT, Waits.IN_CANVAS}:
+            enqueue_tasks(
+                store, runtime, [delivery_call(found.first.tenant_id, task_id, found.first.queue, signal)], within
+            )
+            return True
+    return False
+
+
+def _accepted(store: TenantStore, recipient: Recipient, signal: Signal, within: object) -> tuple[str, str] | None:
+    """Return the name and the value in the stored call that delivers a signal with this id, if there is one."""
+    calls = read_duplicates(store, [_delivery_to(recipient, signal).task_id], within, with_message=True)
+    if not calls:
+        return None
+    match read_message(calls[0].message).get("args"):
+        case [_task_id, _signal_id, str(name), str(value)]:
+            return name, value
+        case _:  # It has been erased.
+            return "", ""
+
+
+def _received(store: TenantStore, recipient: Recipient, signal: Signal) -> tuple[str, str]:
+    """Return the name and the value of the task's signal with this id. A replaced task may keep only the name."""
+    first_value = ""
+    if recipient.signal_name == signal.name:
+        with suppress(OutboxError):
+            tasks = store.effects.stored([task_key(recipient.tenant_id, recipient.task_id)]).values()
+            received = [one for task in tasks for one in task.signals.values()]
+            first_value = next((one.value for one in received if one.signal_id == signal.signal_id), "")
+    return recipient.signal_name, first_value
+
+
+def _check_duplicate(
+    checks: Checks, signal: Signal, first_name: str, first_value: str, *, is_late: bool
+) -> bool | None:
+    """Return whether a signal is the same as the first one, whose name and value are "" if they are no longer known."""
+    if first_name not in {"", signal.name}:
+        ReusedId("signal", signal.signal_id, signal.name, first_name).fail(checks)
+        return False
+    if has_other_value(signal.value, first_value):
+        if is_late:
+            detail = f"The signal {signal.name!r} came second with its signal_id, and its sender could not be told"
+            checks.report(Check.DUPLICATE_DIFFERS, signal.name, detail, example=signal.signal_id)
+        return False
+    return True if first_value else None
+
+
+def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Signal) -> bool:
+    """Store a signal whose transaction has committed. Returns False if the task is done. Safe to repeat."""
+    recipient = store.effects.recipient(task_id, signal_id=signal.signal_id)
+    if recipient is not None and recipient.has_signal:
+        _check_duplicate(checks, signal, *_received(store, recipient, signal), is_late=True)
+        return True
+    if recipient is not None and recipient.is_closed:  # The delivery fails, so that an operator sees the signal.
+        raise CallEndedError(f"task {task_id} closed its inbox before the signal {signal.name!r} was committed")
+    if recipient is None or not recipient.open:
+        return False
+    _require_room(recipient, signal)
+    _write(store, recipient, signal)
+    return True
+
+
+def undelivered_signals(store: TenantStore, task_id: str) -> int:
+    """Count the committed signals that are not in the task's effect yet."""
+    return store.effects.count_in_key(_delivery_key(task_id).name)
+
+
+def find_recipient(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:
+    """Find a task in the given tenant, or else in the first of those that the sender may mean."""
+    for searched in tenants_to_search(task_id, tenant_id):
+        if recipient := _find_in(store, searched, task_id, signal_id, within):
+            return recipient
+    raise EffectNotFoundError(f"there is no task {task_id}")
+
+
+def _find_in(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient | None:
+    """Find a task in the given tenant, or else in the current one or the only one that has it."""
+    tenant = store.tenant(tenant_id or current_tenant.get())
+    read = partial(tenant.effects.recipient, task_id, signal_id=signal_id)
+    recipient = read()
+    if recipient is None and isinstance(within, OutboxTransaction):
+        recipient = read(within.transaction)
+    elif recipient is None and within is not None:
+        with tenant.transactions.adopt(within) as transaction:
+            recipient = read(transaction)
+    if recipient is None and tenant_id is None:
+        owners = [task.tenant_id for task in store.results.tasks([task_id], latest=True)]
+        if len(owners) > 1:
+            raise InvalidInputError(f"several tenants have a task {task_id}; name the tenant")
+        recipient = store.tenant(owners[0]).effects.recipient(task_id, signal_id=signal_id) if owners else None
+    if recipient is None and (merged := followed(store.results, task_id, tenant_id)):
+        recipient = store.tenant(merged.tenant_id).effects.recipient(merged.task_id, signal_id=signal_id)
+    return recipient
+
+
+def _require_unfinished(recipient: Recipient) -> None:
+    if not recipient.open:
+        raise CallEndedError(f"task {recipient.task_id} has finished, so it takes no signals")
+    if recipient.is_closed:
+        raise CallEndedError(f"task {recipient.task_id} has closed its inbox, so it takes no signals")
+    if recipient.is_undone:
+        raise CallEndedError(f"task {recipient.task_id} has failed and was undone, so it takes no signals")
+    if recipient.revoked:
+        raise CancelledRecipientError(f"task {recipient.task_id} has been cancelled, so it takes no signals")
+
+
+def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) -> None:
+    size = recipient.size + len(signal.value.encode())
+    if recipient.signals + undelivered >= MAX_SIGNALS or size > MAX_SIGNAL_BYTES:
+        raise InvalidInputError(
+            f"task {recipient.task_id} takes at most {MAX_SIGNALS} signals that it has not read, "
+            f"with {MAX_SIGNAL_BYTES} bytes of values"
+        )
+
+
+def _write(store: TenantStore, recipient: Recipient, signal: Signal) -> None:
+    if not store.effects.deliver(recipient, signal):
+        raise ContentionError(f"task {recipient.task_id} changed while a signal was being stored")
+
+
+def _delivery_to(recipient: Recipient, signal: Signal) -> NewTask:
+    return delivery_call(recipient.tenant_id, recipient.task_id, recipient.queue, signal)
+
+
+def delivery_call(tenant_id: str, task_id: str, queue: str, signal: Signal) -> NewTask:
+    """Return the call that delivers a signal. Its key keeps the order of a task's signals."""
+    sent = {"sent_at": signal.at.isoformat()} if signal.at else None  # A fifth argument would unmask the value.
+    return NewTask(
+        tenant_id=tenant_id,
+        task_id=_delivery_prefix(task_id) + _digest(signal.signal_id),
+        bot_id=DELIVER,
+        message=plain_message(task_id, signal.signal_id, signal.name, signal.value, headers=sent),
+        queue=StoredQueue.parse(queue).name,
+        key=_delivery_key(task_id),
+    )
+
+
+def _delivery_key(task_id: str) -> OrderingKey:
+    return OrderingKey(join_key(TASKS, _delivery_prefix(task_id)), blocks=False)
+
+
+def _delivery_prefix(task_id: str) -> str:
+    return f"signal:{_digest(task_id)}:"
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:32]

@@ -1,0 +1,133 @@
+"""Send a signal to an entity: the call of a unique task that a signature stands for, which is started if necessary.
+
+A new call is stored together with its first signal, so it cannot end before that has arrived. In a transaction, or
+while the entity's call is ending, a call of `SIGNAL_ENTITY` is stored instead, and later signals queue behind it.
+
+A signal's id belongs to one call, but a repeated signal can come after that call has ended. So a stored value, the
+signal's route, names the call before the signal is written to it. A route to a call that lacks the signal is ignored.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Protocol
+
+from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id
+from outbox_core.common.limits import DONE_TTL
+from outbox_core.engine.keys.unique import unique_of
+from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.model.effect import NewTask
+from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.run.running import assigned
+from outbox_core.engine.workflows.steps import plain_message
+from outbox_core.errors import CallEndedError, EffectNotFoundError, InvalidInputError
+from outbox_core.tasks.current import Canvas, current_canvas
+from outbox_core.tasks.sending.storing import enqueue_tasks
+from outbox_core.tasks.sending.unique import expect_merge
+from outbox_core.tasks.sql.rows import encode_row
+from outbox_core.tasks.steps.delivering import send_signal
+
+if TYPE_CHECKING:
+    from outbox_core.engine.workflows.steps import Signal
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Store
+
+SIGNAL_ENTITY = "outbox.signal_entity"
+
+
+class Signature(Protocol):
+    """Celery's signature, such as `cart.s(17)`. An `Outbox` works without importing Celery."""
+
+    def freeze(self) -> object: ...  # noqa: D102 - a task, which has `apply_async` too, lacks this
+
+
+@dataclass
+class _Started:
+    """Learns which task a call was merged into, as an AsyncResult does."""
+
+    id: str
+
+
+def target_of(given: Id | Signature, tenant: Id | None) -> str | NewTask:
+    """Return a task id, or else the call that would start an entity, which is not stored. Raises InvalidInputError."""
+    signature: Any = given
+    if not hasattr(signature, "subtask_type"):
+        task_id: str = as_id(given)
+        require_event_id(task_id, "task_id")
+        return task_id
+    canvas = Canvas(signature.app, "")
+    if not (signature.subtask_type or signature.app.conf.task_always_eager):
+        with assigned(current_canvas, canvas):
+            signature.apply_async(add_to_parent=False, session=None, **({} if tenant is None else {"tenant": tenant}))
+    call = canvas.calls[0] if len(canvas.calls) == 1 else None
+    if call is None or call.unique is None or not call.unique.until_finished or call.named:
+        raise InvalidInputError(
+            f"a signature of {signature.task} cannot take the place of a task id; that needs one durable task of this "
+            'app that has a unique key and unique_until="finished", and is not called eagerly'
+        )
+    if is_large(call.message):
+        raise InvalidInputError(f"task {signature.task}: the arguments are too large to be sent with a signal")
+    return replace(call, unique=replace(call.unique, caller=""))
+
+
+def entity_key(unique_key: str) -> OrderingKey:
+    """Return the ordering key of the calls that deliver an entity's signals."""
+    return OrderingKey(join_key(TASKS, f"signal:entity:{unique_key}"), blocks=False)
+
+
+def entity_delivery(call: NewTask, signal: Signal, delivery_id: str) -> NewTask:
+    """Return the call of `SIGNAL_ENTITY` for a signal. Operators do not see its last argument."""
+    hidden = [json.loads(signal.value), json.loads(encode_row([call]))["calls"]]
+    return NewTask(
+        tenant_id=call.tenant_id,
+        task_id=delivery_id,
+        bot_id=SIGNAL_ENTITY,
+        message=plain_message(call.bot_id, signal.signal_id, signal.name, hidden),
+        queue=StoredQueue.parse(call.queue).name,
+        default_queue=call.default_queue,
+        key=entity_key(unique_of(call).key),
+        trace=call.trace,
+    )
+
+
+def route_key(call: NewTask, signal_id: str) -> str:
+    """Return the key of a signal's route."""
+    return f"outbox-route-{sha256(join_key(call.tenant_id, unique_of(call).key, signal_id).encode()).hexdigest()}"
+
+
+def send_to_entity(
+    store: Store, runtime: Runtime, call: NewTask, signal: Signal, *, may_repeat: bool, is_late: bool = False
+) -> bool | None:
+    """Like `send_signal`, for an entity. Raises CallEndedError while its call is ending, or its undos are running.
+
+    A signal with a new, random id cannot be repeated, so it needs no route.
+    """
+    effects = store.tenant(call.tenant_id).effects
+    key = route_key(call, signal.signal_id)
+
+    def note_route(task_id: str) -> None:
+        if may_repeat:
+            store.results.put(key, task_id, DONE_TTL)
+
+    def send(task_id: str) -> bool | None:
+        return send_signal(store, runtime, call.tenant_id, task_id, signal, is_late=is_late)
+
+    route = store.results.values([key], latest=True).get(key) if may_repeat else None
+    if route and (earlier := effects.recipient(route.text, signal_id=signal.signal_id)) and earlier.has_signal:
+        return send(route.text)
+    task_id = effects.unique_task(unique_of(call).key)
+    if task_id is None:
+        note_route(call.task_id)
+        started = _Started(call.task_id)
+        enqueue_tasks(store, runtime, [expect_merge(started, replace(call, signal=signal, may_exist=False))])
+        if started.id == call.task_id:
+            return True
+        task_id = started.id
+    note_route(task_id)
+    with suppress(EffectNotFoundError):
+        return send(task_id)
+    raise CallEndedError(f"task {task_id} has been removed")

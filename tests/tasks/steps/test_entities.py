@@ -1,0 +1,239 @@
+"""`outbox.signal` and `outbox.ask` with the signature of a unique task in place of an id."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from uuid import uuid4
+
+import pytest
+from celery import group
+
+from outbox_core import InvalidInputError, NoReplyYetError, install
+from outbox_core.events.transaction import run_in_transaction
+from tests.tasks.flows import Flows
+from tests.tasks.steps.releases import OPERATOR
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.promise("T13")
+
+
+class Carts:
+    """A cart handles its signals, and ends once it has been idle for `timeout`. `handled` has each call's values."""
+
+    def __init__(self, flows, timeout="1h", linger=None):
+        self.flows = flows
+        self.outbox = install(flows.app)
+        self.handled = {}
+
+        def cart(task, _cart_id):
+            while signal := task.step.receive("next", ["add", "restart"], timeout=timeout, close=True):
+                if signal.name == "restart":
+                    raise task.replace(task.s(_cart_id))
+                task.step.run("add", add, task.request.id, signal.value)
+                task.step.reply(signal, len(self.handled[task.request.id]))
+            if linger:
+                task.step.sleep("linger", linger)
+
+        def add(task_id, value):
+            flows.do(value)
+            self.handled.setdefault(task_id, []).append(value)
+
+        self.task = flows.flow(cart, unique_key=lambda cart_id: cart_id, unique_until="finished")
+
+    def add(self, value, cart_id="ann", **options):
+        return self.outbox.signal(self.task.s(cart_id), "add", value, **options)
+
+    def add_in_transaction(self, *values, **options):
+        tenant = self.outbox.tenant("default")
+        run_in_transaction(tenant, self.outbox.runtime, lambda _: [self.add(value, **options) for value in values])
+
+    def work(self):
+        """Run what is due, and return the values of each call. Only one call of an ordering key is due at a time."""
+        for _ in range(5):
+            self.flows.work()
+        return list(self.handled.values())
+
+    def change(self, action):
+        self.outbox.find_tasks(name=self.task.name, state="failed").change(action, **OPERATOR)
+
+
+@pytest.fixture
+def carts(flows):
+    return Carts(flows)
+
+
+def test_a_signal_starts_its_entity_and_later_ones_reach_the_same_call(carts):
+    key = uuid4()
+    assert [carts.add("tea", key), carts.add("ink", "bob"), carts.add("jam", key)] == [True] * 3
+    carts.work()
+    carts.outbox.signal(carts.task.s(key), "restart")
+    carts.add("rye", key)
+    assert sorted(carts.work()) == [["ink"], ["tea", "jam", "rye"]]
+
+
+def test_a_call_has_its_first_signal_from_the_start(flows):
+    carts = Carts(flows, timeout=0)
+    for value in ("tea", "jam"):
+        carts.add(value)
+        carts.work()
+    assert carts.work() == [["tea"], ["jam"]]
+
+
+def test_a_signal_reaches_a_call_that_delay_has_started(carts):
+    started = carts.task.delay("ann")
+    carts.add("tea")
+    carts.work()
+    assert carts.handled == {started.id: ["tea"]}
+
+
+def test_each_tenant_has_its_own_entity(carts):
+    for tenant, signal_id in [("acme", 1), ("globex", 1), ("acme", 2)]:
+        carts.add(tenant, tenant=tenant, signal_id=signal_id)
+        carts.flows.work(tenant)
+    assert carts.work() == [["acme", "acme"], ["globex"]]
+
+
+@pytest.mark.parametrize("send", [Carts.add, Carts.add_in_transaction])
+def test_a_repeated_id_starts_no_call_after_the_first_has_ended(flows, send):
+    carts = Carts(flows, timeout=0)
+    for signal_id in ("first", "second", "first"):
+        send(carts, signal_id, signal_id=signal_id)
+        carts.work()
+    assert carts.work() == [["first"], ["second"]]
+
+
+def test_signals_of_a_transaction_count_after_its_commit_and_keep_their_order(carts):
+    def rolled_back(_transaction):
+        carts.add("oil")
+        raise KeyError
+
+    with suppress(KeyError):
+        run_in_transaction(carts.outbox.tenant("default"), carts.outbox.runtime, rolled_back)
+    carts.add_in_transaction("tea", "jam")
+    assert carts.add("rye") is None
+    assert carts.work() == [["tea", "jam", "rye"]]
+
+
+def test_operators_do_not_see_the_value_of_a_waiting_signal(carts, cli):
+    carts.add_in_transaction("hunter2")
+    (waiting,) = carts.outbox.find_tasks(name="outbox.signal_entity")
+    shown = cli("tasks", "show", waiting.task_id) + str(cli("tasks", "show", waiting.task_id, "--json"))
+    assert '"add"' in shown
+    assert "hunter2" not in shown
+
+
+def test_signals_wait_in_order_for_a_call_that_has_closed_its_inbox(timed, kit):
+    carts = Carts(timed, timeout=0, linger="1m")
+    carts.add("tea")
+    carts.work()
+    assert carts.add("jam") is None
+    with pytest.raises(NoReplyYetError) as waiting:
+        carts.outbox.ask(carts.task.s("ann"), "add", "rye")
+    assert (waiting.value.task_id, carts.work()) == ("", [["tea"]])
+    kit.run_to_the_end()
+    assert timed.ran("value") == ["tea", "jam", "rye"]
+    assert carts.outbox.ask(carts.task.s("ann"), "add", "rye", signal_id=waiting.value.signal_id) in {1, 2}
+    assert timed.ran("value") == ["tea", "jam", "rye"]
+
+
+def test_a_failed_entity_keeps_its_signals_and_its_key(carts):
+    carts.flows.broken.add("oil")
+    carts.add("oil")
+    carts.work()
+    carts.outbox.store.database["unique_keys"].delete_many({})  # It expires after a week.
+    carts.add("salt")
+    assert carts.work() == []
+    carts.flows.broken.clear()
+    carts.change("retry")
+    carts.add("tea")
+    assert carts.task.delay("ann").duplicate
+    assert carts.work() == [["oil", "salt", "tea"]]
+
+
+def test_a_new_call_starts_once_the_failed_one_is_cancelled(carts):
+    carts.flows.broken.add("oil")
+    carts.add("oil")
+    carts.work()
+    carts.change("cancel")
+    carts.add("tea")
+    assert carts.work() == [["tea"]]
+
+
+def test_an_ask_gets_its_reply_again_after_the_call_has_ended(timed, kit):
+    carts = Carts(timed)
+    ann = carts.task.s("ann")
+    assert [carts.outbox.ask(ann, "add", value, signal_id=value) for value in ("tea", "jam")] == [1, 2]
+    kit.run_for("2h")
+    assert carts.outbox.ask(ann, "add", "jam", signal_id="jam") == 2
+    assert carts.outbox.ask(ann, "add", "rye") == 1
+
+
+def test_an_unanswered_ask_names_its_call(timed):
+    carts = Carts(timed)
+    with pytest.raises(NoReplyYetError) as waiting:
+        carts.outbox.ask(carts.task.s("ann"), "unheard")
+    assert carts.outbox.task(waiting.value.task_id).task.state == "suspended"
+
+
+def test_an_entity_cannot_ask_itself(timed):
+    def vain(task):
+        task.step.run("ask", timed.app.outbox.ask, task.s(), "mirror")
+
+    result = timed.flow(vain, unique_key="one", unique_until="finished").delay()
+    timed.work()
+    assert "cannot ask its own call" in timed.row(result)["last_error"]
+
+
+def test_a_workflow_signals_an_entity_once(timed, kit):
+    carts = Carts(timed)
+
+    def shopper(task):
+        carts.add("tea")
+        task.step.sleep("think", 60)
+        task.step.run("more", carts.add, "jam")
+        task.step.sleep("think", 60)
+
+    timed.flow(shopper).delay()
+    kit.run_to_the_end()
+    assert carts.work() == [["tea", "jam"]]
+
+
+@pytest.mark.parametrize(
+    "signature",
+    [
+        lambda carts: carts.flows.value.s("tea"),
+        lambda carts: carts.flows.plain.s("tea"),
+        lambda carts: carts.task,
+        lambda carts: carts.task.s(None),
+        lambda carts: carts.task.s("ann").set(unique_until="started"),
+        lambda carts: carts.task.s("ann").set(task_id="mine"),
+        lambda carts: carts.task.s("ann" * 100_000),
+        lambda carts: group(carts.task.s("ann")),
+        lambda carts: carts.task.s("ann") | carts.flows.value.s(),
+    ],
+)
+def test_any_other_signature_is_refused(timed, signature):
+    carts = Carts(timed)
+    with pytest.raises(InvalidInputError):
+        carts.outbox.signal(signature(carts), "add", "tea")
+    assert (list(carts.outbox.find_tasks()), carts.work(), timed.runs) == ([], [], [])
+
+
+@pytest.mark.long
+def test_racing_senders_lose_no_signal_while_the_entity_keeps_ending(app):
+    flows = Flows(app)
+    carts = Carts(flows, timeout=0)
+    expected = [(sender, number) for sender in range(4) for number in range(25)]
+
+    def send(sender):
+        for number in range(25):
+            carts.add(f"{sender} {number}")
+
+    def handled():
+        carts.work()
+        return [tuple(map(int, value.split())) for value in flows.ran("value")]
+
+    with ThreadPoolExecutor(4) as pool:
+        sent = pool.map(send, range(4))
+        wait_until(lambda: len(handled()) >= len(expected), 60)
+        list(sent)
+    assert sorted(handled(), key=lambda one: one[0]) == expected
