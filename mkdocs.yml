@@ -30,6 +30,7 @@ nav:
       - how-to/output.md
       - how-to/batches.md
       - how-to/steps.md
+      - how-to/entities.md
       - how-to/workflow-rules.md
       - how-to/cancel.md
       - how-to/flow-control.md

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from celery import Celery
 
-from outbox_core import Match, install
+from outbox_core import AskRefusedError, Match, install
 from outbox_core.common.check_catalogue import Check
 from outbox_core.tasks.steps.api import Steps
 from outbox_core.testing import OutboxTest
@@ -205,3 +205,33 @@ self.step.run("ship", ship, order_id)
         repeated = fulfil.delay(17)
         test.run_for("2d")
         assert (suspended.state, repeated.state, charged, shipped) == ("SUCCESS", "SUCCESS", [17], [17])
+
+
+@pytest.fixture
+def guide(app):
+    """The names that the guide to entities defines."""
+    charges = []
+    names = {"__name__": "guide", "app": Mock(task=lambda **options: app.task(shared=False, **options))}
+    names |= {"outbox": install(app, durable=["guide.*"]), "OutboxTest": OutboxTest, "charges": charges}
+    names["charge"] = lambda *args, key: key and charges.append(args)
+    for containing in ("def subscription", "def test_"):
+        exec(example("how-to/entities.md", containing), names)  # noqa: S102 - the manual's own code
+    names["app"] = app
+    return names
+
+
+def test_the_subscription_of_the_guide_passes_its_test(guide):
+    guide["test_a_subscription_is_charged_until_it_is_cancelled"]()
+    assert len(guide["charges"]) == 2
+
+
+@pytest.mark.long
+def test_the_subscription_of_the_guide_keeps_its_dates_through_restarts(app, guide):
+    outbox, ann = guide["outbox"], guide["subscription"].s("ann")
+    with OutboxTest(app=app) as test:
+        exec(example("how-to/entities.md", "renews_at = outbox"), guide)  # noqa: S102 - as above
+        dates = {outbox.ask(ann, "choose", "basic") for _ in range(250)}
+        with pytest.raises(AskRefusedError, match="no such plan"):
+            outbox.ask(ann, "choose", "gold")
+        test.run_for("15d")
+        assert (dates, guide["charges"]) == ({guide["renews_at"]}, [("ann", "basic")])
