@@ -10,7 +10,8 @@ import itertools
 import warnings
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Self
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast, overload
 from weakref import WeakSet
 
 from outbox_core.common.ids import task_bot_id
@@ -20,6 +21,7 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.run.event_loop import in_task_loop, tasks_on_running_loop
 from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
@@ -28,6 +30,7 @@ from outbox_core.local import LocalOutbox
 from outbox_core.settings import load_settings
 from outbox_core.tasks.periodic.syncing import EntrySync
 from outbox_core.testing.clock import KitClock, fake_times_validated
+from outbox_core.testing.loop import KitLoop, stop_if_cancelled
 from outbox_core.testing.ran import Ran, format_effects, snapshot
 from outbox_core.testing.sql import KitCalls
 from outbox_core.testing.upcoming import (
@@ -41,7 +44,7 @@ from outbox_core.testing.upcoming import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Container, Coroutine, Iterable, Iterator, Sequence
 
     from outbox_core.common.limits import Limits
     from outbox_core.events.append import Appended
@@ -54,12 +57,37 @@ if TYPE_CHECKING:
     from outbox_core.tasks.running.lifespan import Factory
     from outbox_core.testing.faults import Round
 
-__all__ = ["OutboxTest", "Ran"]
+__all__ = ["AsyncOutboxTest", "OutboxTest", "Ran"]
+
+_P = ParamSpec("_P")
+_T_co = TypeVar("_T_co", covariant=True)
 
 _START = datetime(2030, 1, 1, tzinfo=UTC)
 _PAGE = 1_000
 _loaded_apps: WeakSet[Any] = WeakSet()
 """The Celery apps whose task modules a kit has imported."""
+
+
+class _Method(Protocol[_P, _T_co]):
+    """The type of a method that is awaitable only in an `async with` block."""
+
+    @overload
+    def __get__(self, kit: AsyncOutboxTest, owner: object, /) -> Callable[_P, Coroutine[Any, Any, _T_co]]: ...
+    @overload
+    def __get__(self, kit: OutboxTest, owner: object, /) -> Callable[_P, _T_co]: ...
+
+
+def _awaitable_in_async_with(method: Callable[Concatenate[OutboxTest, _P], _T_co]) -> _Method[_P, _T_co]:
+    """Make a method return a coroutine in an `async with` block, except when the kit's own thread calls it."""
+
+    @wraps(method)
+    def call(kit: OutboxTest, /, *args: _P.args, **kwargs: _P.kwargs) -> object:
+        loop = kit._sql.loop  # noqa: SLF001 - this is one of its methods
+        if loop is None or loop.is_kits_thread():
+            return method(kit, *args, **kwargs)
+        return loop.awaitable(method.__name__, partial(method, kit, *args, **kwargs))
+
+    return cast("_Method[_P, _T_co]", call)
 
 
 class OutboxTest:
@@ -78,6 +106,8 @@ class OutboxTest:
     For durable tasks, use `with OutboxTest(app=app)`: in the block, the app's outbox and results are in memory.
     A call in a SQL transaction is written to PostgreSQL, and reaches the kit if that transaction commits. So does
     a call with a PyMongo session, which stays in memory. `lifespan` replaces that of `install` in the block.
+
+    With `async with`, async tasks use the running loop. Await the methods that run tasks or move the clock.
 
     `tenant` is the tenant of the kit's own `publish` and `subscribe`. Without an app, `allow` exempts checks.
 
@@ -110,6 +140,7 @@ class OutboxTest:
         self._app = app
         self._task_count = 0
         self._redirections = ExitStack()
+        self._borrowed_loop = ExitStack()
         self._lifespan = lifespan
         self.tenant = tenant
         self._also_listed = [DEFAULT_TENANT] if tenant == "test" else []
@@ -128,7 +159,7 @@ class OutboxTest:
         self.outbox.checks_without_app.configure(strict=False, allow=allow)
         self._sql = KitCalls(self.outbox, None if app is None else app.outbox)
         self.outbox.test_calls = self._sql
-        self.outbox.before_draining = self._declare
+        self.outbox.before_draining = self._before_draining
 
     @classmethod
     def with_faults(
@@ -180,6 +211,8 @@ class OutboxTest:
         return self._round is not None and self._round.exhausted is not None
 
     def __enter__(self) -> Self:
+        if in_task_loop():
+            raise ConfigurationError("OutboxTest: async tasks run on this event loop, so use `async with`")
         try:
             self._redirect()
         except BaseException:
@@ -214,6 +247,10 @@ class OutboxTest:
             self.outbox.entries, _reasons = app.outbox_installation.read_entries()
             EntrySync(self.outbox.store, self.outbox.runtime, self.outbox.entries).sync()
 
+    def _before_draining(self) -> None:
+        stop_if_cancelled()
+        self._declare()
+
     def _declare(self) -> None:
         """Store the subscriptions of new tasks."""
         if (app := self._app) is None:
@@ -227,6 +264,32 @@ class OutboxTest:
         if self._round and self.fault and isinstance(error, BaseException):
             error.add_note(self._round.note)
         self._redirections.close()
+
+    async def __aenter__(self) -> AsyncOutboxTest:
+        if self._sql.loop is not None:
+            raise ConfigurationError("OutboxTest: this kit's `async with` block is already open")
+        self._sql.loop = loop = KitLoop()
+        self._borrowed_loop.enter_context(tasks_on_running_loop())
+        try:
+            if self._app is not None:  # An earlier task may have entered it on another loop.
+                await loop.run(self._app.outbox_installation.tasks.lifespan.leave)
+            await loop.run(partial(OutboxTest.__enter__, self))
+        except BaseException as error:
+            await self.__aexit__(type(error), error, None)
+            raise
+        return cast("AsyncOutboxTest", self)
+
+    async def __aexit__(self, *exc: object) -> None:
+        loop = cast("KitLoop", self._sql.loop)
+        forgotten = loop.forgotten()
+        with self._borrowed_loop:
+            self._borrowed_loop.callback(setattr, self._sql, "loop", None)
+            await loop.close(partial(self.__exit__, *exc))
+        if forgotten:
+            message = f"{forgotten[0]}() did nothing; in `async with OutboxTest`, write `await` before it"
+            if not exc or not isinstance(error := exc[1], BaseException):
+                raise AssertionError(message)
+            error.add_note(message)
 
     # Actions
 
@@ -254,6 +317,7 @@ class OutboxTest:
         """The current time on the test's clock."""
         return self._clock.now()
 
+    @_awaitable_in_async_with
     def advance(self, delta: Duration) -> None:
         """Move the clock forward without running anything. Raises ValueError if `delta` is negative."""
         delta = _duration(delta, "advance")
@@ -261,6 +325,7 @@ class OutboxTest:
         self._declare()
         self._clock.advance(delta)
 
+    @_awaitable_in_async_with
     def drain_and_run_all(self) -> list[Ran]:
         """Call the subscribers of all new events, run all due calls, and return the calls that were attempted.
 
@@ -268,11 +333,12 @@ class OutboxTest:
         loop, such as a subscriber that triggers itself. If the app's lifespan or a `follow_events` function fails,
         raises its exception.
         """
+        stop_if_cancelled()
         if self._round is not None:
             self._round.require_entered()
         self._sql.collect()
         with self._table.watched() as changes:
-            self._sql.settle_all()
+            self._sql.run_due()
             self._continue_undos(changes)
         ran = self._snapshots(self._claimed(changes))
         if self._app is not None and any(one.waits for one in ran):
@@ -299,8 +365,9 @@ class OutboxTest:
                 for undo in waiting:
                     query = self.outbox.find_tasks(undo.task_id, tenant=undo.tenant_id)
                     query.change("run", by="test", why="the tasks that it waits for may have ended")
-                self._sql.settle_all()
+                self._sql.run_due()
 
+    @_awaitable_in_async_with
     def run_to_the_end(self, within: Duration = timedelta(days=2)) -> list[Ran]:
         """Run calls and advance the clock until none is waiting. Returns the calls that were attempted.
 
@@ -328,6 +395,7 @@ class OutboxTest:
                 raise AssertionError(f"still waiting after {within}:\n{format_effects(self._all_effects())}")
             self.advance(max(due - self.now, timedelta(0)))
 
+    @_awaitable_in_async_with
     def run_for(self, duration: Duration) -> list[Ran]:
         """Advance the clock by `duration`, running each call and schedule on time. Returns the attempted calls.
 
@@ -462,6 +530,13 @@ class OutboxTest:
         with storage.lock:
             runs = storage.documents("runs")
             return [snapshot(one, runs.get(one.effect_id, {})) for one in effects]
+
+
+class AsyncOutboxTest(OutboxTest):
+    """The type of the kit in an `async with` block. Use it in annotations, and for `with_faults` in typed tests."""
+
+    def __enter__(self) -> NoReturn:
+        raise ConfigurationError("AsyncOutboxTest needs `async with`")
 
 
 def _load_bots(app: Any) -> None:  # noqa: ANN401 - a Celery app

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
+from contextvars import Context, ContextVar
 from datetime import timedelta
 from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.engine.run.coroutines import callers_cancellation
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import ConfigurationError, OutboxError
 from outbox_core.tasks import framework
 from outbox_core.tasks.sql.relay import store_rows
@@ -22,8 +26,11 @@ if TYPE_CHECKING:
     from outbox_core.stores.postgres.receipts import PostgresReceipts
     from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.sql.receipts import Receipt, Written
+    from outbox_core.testing.loop import KitLoop
 
 _MAX_ROUNDS = 1_000
+_running_for: ContextVar[KitCalls | None] = ContextVar("outbox_kit", default=None)
+"""The kit that is running the current task."""
 
 
 class KitReceipts:
@@ -67,6 +74,8 @@ class KitCalls:
         self._written: list[str] = []
         self._collecting = threading.Lock()
         self.receipts = KitReceipts(self._opened)
+        self.loop: KitLoop | None = None
+        """The event loop of an open `async with` block."""
 
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - the rest of `SqlCalls`
         return getattr(self._opened().calls, name)
@@ -121,9 +130,26 @@ class KitCalls:
         return bool(rows)
 
     def settle_all(self) -> None:
+        """Run what is due for an `ask`. As in a worker, the tasks see none of the caller's context variables."""
+        if _running_for.get() is self:
+            return
+        with self.loop.in_this_thread() if self.loop else nullcontext():
+            context = Context()
+            context.run(callers_cancellation.set, callers_cancellation.get())
+            context.run(self.run_due)
+
+    async def asettle_all(self) -> None:
+        """Like `settle_all`. It leaves the threads of `adelay` free, because the tasks may need them."""
+        if _running_for.get() is not self:
+            await (self.loop.run if self.loop else asyncio.to_thread)(self.settle_all)
+
+    def run_due(self) -> None:
         """Run what is due, including the calls that those tasks commit. Raises OutboxError on an endless loop."""
-        for _ in range(_MAX_ROUNDS):
-            self._local.settle_all()
-            if not self.collect():
-                return
+        if _running_for.get() is self:  # The thread that runs calls is waiting for this task.
+            return
+        with assigned(_running_for, self):
+            for _ in range(_MAX_ROUNDS):
+                self._local.settle_all()
+                if not self.collect():
+                    return
         raise OutboxError("endless loop: new calls keep being committed; check for a task that calls itself")

@@ -20,7 +20,7 @@ from outbox_core.common.frames import free_locals
 from outbox_core.common.user_code import reraise_shutdown, stops_greenlet
 from outbox_core.engine.model.cancellation import Cancellation, current_cancellation
 from outbox_core.engine.run.branches import Branches
-from outbox_core.engine.run.event_loop import LOOP_THREAD, loop_threads, task_loop, track_anyio_threads
+from outbox_core.engine.run.event_loop import in_task_loop, loop_threads, task_loop, track_anyio_threads
 from outbox_core.errors import BotOverstayedError, InvalidInputError, RunCancelledError
 
 if TYPE_CHECKING:
@@ -40,6 +40,9 @@ time_limits: ContextVar[tuple[timedelta | None, SoftLimit | None]] = ContextVar(
 current_body: ContextVar[object] = ContextVar("outbox_body", default=None)
 """The thread or the asyncio task that runs the function of the current task or bot."""
 
+callers_cancellation: ContextVar[Cancellation | None] = ContextVar("outbox_callers_cancellation", default=None)
+"""Set by a caller that runs tasks, as the test kit does, so that it can interrupt their coroutines."""
+
 _THREAD_CHECK_S = 0.5
 
 
@@ -49,7 +52,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
     At a time limit, the coroutine is cancelled, and the limit's error is raised once it has ended. If the run is
     cancelled, so is the coroutine, and RunCancelledError is raised unless the coroutine still returns.
     """
-    if threading.current_thread().name == LOOP_THREAD:
+    if in_task_loop():
         coroutine.close()
         raise InvalidInputError("an async bot or task cannot run another eagerly; await its function instead")
     thread = _TaskThread()
@@ -193,9 +196,11 @@ class _Run:
         current_body.set(asyncio.current_task())
         self._branches.begin()
         track_anyio_threads()
-        self._cancellation.interrupts.append(self._interrupt)
-        if self._cancellation.is_set:
-            self._interrupt()
+        cancellations = list(filter(None, (self._cancellation, callers_cancellation.get())))
+        for cancellation in cancellations:
+            cancellation.interrupts.append(self._interrupt)
+            if cancellation.is_set:
+                self._interrupt()
         timers = self._start_timers()
         try:
             with task_connections():
@@ -210,5 +215,6 @@ class _Run:
             for timer in timers:
                 timer.cancel()
             current_body.set(None)  # A task and its context would otherwise keep each other, and the run's request.
-            self._cancellation.interrupts.remove(self._interrupt)
+            for cancellation in cancellations:
+                cancellation.interrupts.remove(self._interrupt)
             self._thread.close()

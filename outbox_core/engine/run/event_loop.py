@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context
 from functools import cache, partial
 from importlib import import_module
@@ -19,7 +19,7 @@ from outbox_core.common.times import real_monotonic
 from outbox_core.engine.run.branches import current_branches
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -53,7 +53,9 @@ class _OwnExecutor(Executor):
 
 
 def _run_in_executor(original: Callable[..., _T], executor: Executor | None, func: object, *args: object) -> _T:
-    return original(executor and _OwnExecutor(executor), func, *args)
+    if current_branches.get() is not None:
+        executor = loop_threads.get() if executor is None else _OwnExecutor(executor)
+    return original(executor, func, *args)
 
 
 def track_anyio_threads() -> None:
@@ -88,8 +90,8 @@ async def _run_in_anyio(original: Callable[..., Any], func: Callable[..., object
         call.cancel()
 
 
-def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401 - as asyncio
-    task = asyncio.Task(coroutine, loop=loop, **options)
+def _create_task(factory: Any, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401 - as asyncio
+    task = asyncio.Task(coroutine, loop=loop, **options) if factory is None else factory(loop, coroutine, **options)
     if (branches := current_branches.get()) is not None:
         branches.add(task)
     return task
@@ -134,12 +136,23 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
             return
 
 
+def _prepare(loop: asyncio.AbstractEventLoop) -> ExitStack:
+    """Make a loop record each run's branches, and keep real time under freezegun. Closing the result undoes that."""
+    undo = ExitStack()
+    undo.callback(loop.set_task_factory, loop.get_task_factory())
+    loop.set_task_factory(partial(_create_task, loop.get_task_factory()))
+    methods = {"run_in_executor": partial(_run_in_executor, loop.run_in_executor), "time": real_monotonic}
+    undo.callback(vars(loop).update, {name: vars(loop)[name] for name in methods if name in vars(loop)})
+    for name, method in methods.items():
+        vars(loop)[name] = method
+        undo.callback(vars(loop).pop, name)
+    return undo
+
+
 def _start_loop() -> asyncio.AbstractEventLoop:
     loop = Context().run(asyncio.new_event_loop)  # It would keep the current run's context for ever.
     loop.set_default_executor(loop_threads.get())
-    loop.set_task_factory(_create_task)
-    vars(loop)["run_in_executor"] = partial(_run_in_executor, loop.run_in_executor)
-    vars(loop)["time"] = real_monotonic
+    _prepare(loop)
     try:
         OutboxThread(target=_run_loop, args=(loop,), name=LOOP_THREAD, daemon=True).start()
     except RuntimeError:
@@ -156,6 +169,20 @@ loop_threads = PerProcess(lambda: _Threads(thread_name_prefix="asyncio"))
 def task_loop() -> asyncio.AbstractEventLoop:
     """Return the process's event loop, which runs in a thread of its own."""
     return _loop.get()
+
+
+@contextmanager
+def tasks_on_running_loop() -> Iterator[None]:
+    """Make the running loop that of the process's tasks during the block. The test kit does this."""
+    loop = asyncio.get_running_loop()
+    with _prepare(loop) as undo:
+        undo.callback(_loop.swap, _loop.swap(loop))
+        yield
+
+
+def in_task_loop() -> bool:
+    """Return whether the tasks' loop is running in this thread, which therefore must not wait for a coroutine."""
+    return in_event_loop() and asyncio.get_running_loop() is _loop.peek()
 
 
 def in_event_loop() -> bool:

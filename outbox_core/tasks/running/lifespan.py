@@ -9,13 +9,15 @@ import logging
 import threading
 import time
 from concurrent.futures import Future, wait
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import Context
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.django_schemas import django_connections
 from outbox_core.common.process import PerProcess
 from outbox_core.common.user_code import signature_of
-from outbox_core.engine.run.event_loop import task_loop
+from outbox_core.engine.run.event_loop import LOOP_THREAD, task_loop
 from outbox_core.errors import ConfigurationError, RetryLater
 
 if TYPE_CHECKING:
@@ -47,7 +49,7 @@ class _Entry:
 
     async def _hold(self) -> None:
         try:
-            async with self._manager() as value:
+            async with _own_orm_thread(), self._manager() as value:
                 self._reported.clear()
                 self.entered.set_result(value)
                 await asyncio.wrap_future(self._leaving)
@@ -72,6 +74,13 @@ class _Entry:
             self._leaving.set_result(None)
         if not wait([self._ended], _LEAVE_S if self.entered.done() else 0).done:
             _logger.warning("lifespan had not ended when the process stopped")
+
+
+def _own_orm_thread() -> AbstractAsyncContextManager[object]:
+    """Give Django's async ORM a new thread on a test's loop, where its usual one is waiting for the lifespan."""
+    if django_connections() is None or threading.current_thread().name == LOOP_THREAD:
+        return nullcontext()
+    return import_module("asgiref.sync").ThreadSensitiveContext()  # type: ignore[no-any-return]
 
 
 class _State:
