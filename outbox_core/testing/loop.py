@@ -86,6 +86,7 @@ class KitLoop:
         """Let a synchronous `ask` run tasks. Raises InvalidInputError if the loop is waiting for it."""
         if self._is_running_caller():
             yield
+            stop_if_cancelled()
             return
         ended: Future[None] = Future()
         cancellation = Cancellation()
@@ -100,6 +101,7 @@ class KitLoop:
                 )
             with assigned(callers_cancellation, cancellation):
                 yield
+                stop_if_cancelled()
         finally:
             ended.set_result(None)
 
