@@ -64,6 +64,10 @@ class OutboxBase(ABC):
         """Under the test kit, run the calls that are due and return True."""
         return False
 
+    async def _asettle_in_test(self) -> bool:
+        """Like `_settle_in_test`, without blocking the event loop."""
+        return False
+
     def _limited_waits(self) -> AbstractContextManager[None]:
         """Return the wait budget of one call. By default it has none."""
         return nullcontext()

@@ -290,6 +290,11 @@ class Wiring(OutboxBase):
             test_calls.settle_all()
         return test_calls is not None
 
+    async def _asettle_in_test(self) -> bool:
+        if (test_calls := (self._substitute or self).test_calls) is not None:
+            await test_calls.asettle_all()
+        return test_calls is not None
+
     def _rows_wait(self, texts: Sequence[str]) -> bool | None:
         if (test_calls := (self._substitute or self).test_calls) is not None:
             test_calls.collect()

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import UTC, datetime, timedelta
 
 import httpx
@@ -135,6 +135,45 @@ async def test_asks_run_the_due_calls_without_moving_the_clock(app, test, counte
     with pytest.raises(NoReplyYetError):
         await app.outbox.aask(call.id, "ignore")
     assert test.now == start
+
+
+async def test_many_asks_leave_threads_for_the_tasks(app, test, echo):
+    @app.task(bind=True)
+    async def forward(self):
+        while signal := await self.step.receive("next", ["go"], timeout="1h"):
+            await self.step.run("call", send)
+            await self.step.reply(signal, signal.value)
+
+    async def send():
+        await echo.adelay()
+
+    call = forward.delay()
+    assert await asyncio.gather(*(app.outbox.aask(call.id, "go", n) for n in range(40))) == list(range(40))
+    test.assert_delivered(echo, 40)
+
+
+async def test_cancelling_an_ask_ends_the_running_task(app, test, stuck):
+    asking = asyncio.create_task(app.outbox.aask(stuck.delay().id, "add"))
+    await stuck.has_begun.wait()
+    asking.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await asking
+    assert stuck.has_ended
+    test.assert_dead(stuck)
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_an_ask_in_an_async_task_does_not_wait_for_the_kit(app, counter, is_async):
+    @app.task(name="asker")
+    async def asker(task_id):
+        await app.outbox.aask(task_id, "add", 1)
+
+    kit = OutboxTest(app=app)
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(kit) if is_async else stack.enter_context(kit)
+        asker.delay(counter.delay().id)
+        await kit.drain_and_run_all() if is_async else kit.drain_and_run_all()
+        kit.assert_dead(asker, says="has not replied yet")
 
 
 @pytest.fixture

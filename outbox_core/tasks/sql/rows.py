@@ -120,6 +120,9 @@ class TestCalls(SqlCalls, Protocol):
     def settle_all(self) -> None:
         """Run the calls that are due."""
 
+    async def asettle_all(self) -> None:
+        """Like `settle_all`, without blocking the event loop."""
+
 
 @dataclass(frozen=True, slots=True)
 class SqlSignal:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
-from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import Id, as_id, task_key
@@ -58,6 +57,8 @@ class AskMethods(SignalMethods):
         """
         question = _Question(self, task_id, timeout, signal_id, tenant)
         question.send(name, value)
+        if self._settle_in_test():
+            question.stop_waiting()
         while True:
             with suppress(TransientError):
                 if reply := question.look().result():
@@ -77,6 +78,8 @@ class AskMethods(SignalMethods):
         """Like `ask`, without blocking the event loop. It occupies no thread while it waits."""
         question = _Question(self, task_id, timeout, signal_id, tenant)
         await self._in_thread(lambda _session: question.send(name, value), None)
+        if await self._asettle_in_test():
+            question.stop_waiting()
         while True:
             with suppress(TransientError):
                 if reply := await asyncio.wrap_future(question.look()):
@@ -108,12 +111,10 @@ class _Question:
         self._needs = Needs()
 
     def send(self, name: str, value: object) -> None:
-        """Send the signal. The test kit then runs what is due, and no later reply can come."""
+        """Send the signal."""
         outbox = self._outbox
         self._refuse_own_call()
         is_first = outbox._signal(self._target, name, value, self._signal_id, self._tenant, None) is not False  # noqa: SLF001 - not for applications
-        if is_first and Context().run(outbox._settle_in_test):  # noqa: SLF001 - as above
-            self._timeout_s = 0
         task = self._task = self._find(Fetched(outbox.store.results))
         if not is_first:
             if task is not None and task.revoked and not task.has_signal:
@@ -163,6 +164,10 @@ class _Question:
             error.was_delivered = (ended or task).has_signal
             raise error
         return answer.reply
+
+    def stop_waiting(self) -> None:
+        """Look only once, because the test kit has run what is due, and no later reply can come."""
+        self._timeout_s = 0
 
     def require_time(self) -> None:
         """Raise NoReplyYetError if the timeout has passed."""

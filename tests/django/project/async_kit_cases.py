@@ -43,6 +43,12 @@ class AsyncKitTests(TestCase):
             call = await report.adelay()
             assert await sync_to_async(app.outbox.ask)(call.id, "count") == 1
 
+    async def test_an_async_view_can_ask(self):
+        async with OutboxTest(app=app):
+            await Order.objects.acreate(email="customer@example.com", quantity=1)
+            call = await report.adelay()
+            assert await app.outbox.aask(call.id, "count") == 1
+
     async def test_a_lifespan_can_use_a_thread(self):
         seen = []
 
