@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar, cast
 
@@ -17,8 +18,9 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.run.runnable import is_stored_call_expired
 from outbox_core.engine.workflows.ending import revoking
 from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal
-from outbox_core.engine.workflows.store.pages import with_paged_steps
+from outbox_core.engine.workflows.store.pages import lost_signal_pages, with_paged_steps
 from outbox_core.engine.workflows.store.reruns import Rerun
+from outbox_core.engine.workflows.store.steps_codec import reply_steps
 from outbox_core.engine.workflows.store.undos import Undoing
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.matching import match_event, read_match_context
@@ -83,6 +85,7 @@ class PageSettler:
         self._runtime = runtime
         self._settling = settling
         self._request = request
+        self._positions = set(map(str, request.step_positions))
 
     def settle(self, page: Sequence[DeadLetter]) -> SettleReport:
         """Settle a page and dispatch the work that became due."""
@@ -134,6 +137,7 @@ class PageSettler:
         effects = self._store.effects
         revocations = effects.revocation_times([row.call_key for row in failed]) if self._by_filter else {}
         now = effects.estimated_now()
+        first_forgotten = 0 if self._request.from_start else min(self._request.step_positions, default=math.inf)
         unfit = {}
         for row in failed:
             without_steps = StoredEffect({"_id": row.effect_id, "created_at": row.created_at, "message": row.message})
@@ -141,6 +145,8 @@ class PageSettler:
                 unfit[row.effect_id] = "it was undone, so it cannot run again; cancel it, and call the task again"
             elif name := self._forgotten_for_undo(row):
                 unfit[row.effect_id] = f"its undo needs the result of step {name!r}; retry it as it is, or cancel it"
+            elif any(one.last >= first_forgotten for one in lost_signal_pages(row)):
+                unfit[row.effect_id] = "signals that it has read may be in a lost page; cancel it, and call the task again"
             elif not _can_be_given_back(self._forgotten_signals(row)):
                 unfit[row.effect_id] = "it has read too many signals to read them again; retry it from a later step"
             elif is_stored_call_expired(without_steps if self._request.from_start else row, now):
@@ -149,21 +155,19 @@ class PageSettler:
                 unfit[row.effect_id] = "it was revoked; cancel it, or retry it by its id"
         return unfit
 
+    def _is_forgotten(self, position: str) -> bool:
+        """Return whether the request would forget the step at a position."""
+        return self._request.from_start or position in self._positions
+
     def _forgotten_for_undo(self, task: StoredEffect) -> str:
         """Return the name of a finished step that the request would forget, although its work has an undo."""
-        request = self._request
         undone = {undo.step_key for undo in task.undos}
-        forgotten = set(map(str, request.step_positions))
-        steps = [step for at, step in task.steps.items() if request.from_start or at in forgotten]
+        steps = [step for at, step in task.steps.items() if self._is_forgotten(at)]
         return next((step.name for step in steps if step.value and (step.name, step.number) in undone), "")
 
     def _forgotten_signals(self, task: StoredEffect) -> dict[int, Signal]:
         """Return the signals that have moved to the steps which the request would forget, by position."""
-        request = self._request
-        if not (request.from_start or request.step_positions):
-            return {}
-        forgotten = set(map(str, request.step_positions))
-        steps = (step for at, step in task.steps.items() if request.from_start or at in forgotten)
+        steps = (step for at, step in task.steps.items() if self._is_forgotten(at))
         positions = {step.signal_position for step in steps if step.holds_signal}
         return {
             int(at): Signal(one.signal_id, one.name, one.value, one.at)
@@ -199,13 +203,12 @@ class PageSettler:
         settle = effects.replay if self._settling is Settling.REPLAY else effects.discard
         with self._store.transactions.begin() as transaction:
             is_restart = self._settling is Settling.REPLAY and (request.from_start or request.from_step)
-            before = effects.relatives([letter.event_id for letter in letters], transaction) if is_restart else ()
-            stored = effects.stored([letter.letter_id for letter in letters], transaction) if is_restart else {}
+            before = effects.stored([letter.letter_id for letter in letters], transaction) if is_restart else {}
             settled = settle(transaction, [letter.key for letter in letters], request, upto=upto)
-            restarted = [task for task in before if task.effect_id in settled and task.state == State.FAILED]
+            restarted = [task for task in before.values() if task.effect_id in settled and task.state == State.FAILED]
             for task in restarted:
-                if signals := self._forgotten_signals(with_paged_steps(self._store, stored[task.effect_id])):
-                    effects.give_back_signals(transaction, task.task_id, signals)
+                signals = self._forgotten_signals(with_paged_steps(self._store, task))
+                effects.give_back_signals(transaction, task.task_id, signals, reply_steps(task.document))
             permits = self._cancel_children(restarted, request.step_positions, transaction)
             task_ids = [letter.event_id for letter in letters if letter.sub_id == TASKS and letter.letter_id in settled]
             if task_ids:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.chunks import Chunk
+    from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.tasks.output.writing import RunOutput
     from outbox_core.tasks.running.claimed import ClaimedTask
@@ -114,26 +115,24 @@ class StepWriter:
         run = self._run
         if step.value:
             self._output.note_finished(step.label)
-        self._output.flush()
-        with self._gate.lock:
-            position = self._table.position_of(step)
-            path = self._table.path.change_with(step, run.now())
+        position, path = self._prepare(step)
         run.store.effects.record_step(run.claim, position, step, transaction, lease_ends, path=path)
 
     def close_inbox(self, step: StoredStep) -> bool:
         """Store a step that closes the inbox, and return True, unless something has arrived since the claim."""
-        run = self._run
+        run, received = self._run, self._table.workflow.received
         self.flush()
-        self._output.flush()
-        with self._gate.lock:
-            position = self._table.position_of(step)
-            path = self._table.path.change_with(step, run.now())
-        received = self._table.workflow.received
-        if is_closed := self.patiently(
-            partial(run.store.effects.close_inbox, run.claim, position, step, received, path)
-        ):
+        position, path = self._prepare(step)
+        is_closed = self.patiently(partial(run.store.effects.close_inbox, run.claim, position, step, received, path))
+        if is_closed:
             self.note_stored(step)
         return is_closed
+
+    def _prepare(self, step: StoredStep) -> tuple[int, PathChange]:
+        """Write the output that precedes a step, and return the step's position and its change to the path."""
+        self._output.flush()
+        with self._gate.lock:
+            return self._table.position_of(step), self._table.path.change_with(step, self._run.now())
 
     def note_stored(self, step: StoredStep) -> None:
         """Note that the write of a step has committed."""

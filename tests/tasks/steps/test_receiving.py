@@ -14,6 +14,7 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.stores.mongo.results import MongoResults
 from tests.tasks.flows import Flows
 from tests.tasks.steps.releases import OPERATOR, Service
+from tests.tasks.steps.small_pages import pages_of_two_steps
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T13")
@@ -257,6 +258,40 @@ def test_a_restart_is_refused_if_its_signals_would_not_fit(service, monkeypatch)
     send(service, ["end"], "stop")
     (reason,) = service.change("retry", from_start=True).failures.values()
     assert ("too many signals" in reason, service.state) == (True, "failed")
+
+
+@pytest.mark.parametrize("how", [{"from_start": True}, {"from_step": "next"}], ids=str)
+def test_the_first_reply_counts_after_a_restart(service, how):
+    def code(step):
+        step.reply(step.receive("next", "add"), len(service.done))
+        service.flows.do("reply")
+        raise ValueError
+
+    service.start(code)
+    send(service, [1])
+    assert service.change("retry", **how).settled == 1
+    assert (len(service.done), service.outbox.ask("one", "add", 1, signal_id="id-1")) == (2, 0)
+
+
+@pytest.mark.parametrize("how", [{"from_start": True}, {"from_step": "first"}], ids=str)
+@pytest.mark.parametrize("method", ["receive", "wait_for"])
+def test_a_restart_is_refused_if_a_lost_page_may_have_its_signals(kit_service, monkeypatch, method, how):
+    """The signal of a `wait_for` stays in the task's document."""
+
+    def code(step):
+        for _ in range(4):
+            step.run("first", int)
+            step.receive("next", "add") if method == "receive" else step.wait_for("add")
+        raise ValueError
+
+    monkeypatch.setattr("outbox_core.engine.workflows.store.pages._Cache.get", lambda *_: None)
+    with pages_of_two_steps():
+        kit_service.start(code)
+        send(kit_service, range(4))
+    assert kit_service.outbox.store.database["chunks"].delete_many({}).deleted_count
+    report = kit_service.change("retry", **how)
+    refusals = ["may be in a lost page" in reason for reason in report.failures.values()]
+    assert (report.settled, refusals) == ((0, [True]) if method == "receive" else (1, []))
 
 
 # Asking

@@ -16,7 +16,7 @@ from outbox_core.common.ids import join_key, split_key
 from outbox_core.common.process import PerProcess
 from outbox_core.engine.model.chunks import LARGE, Chunk
 from outbox_core.engine.workflows.steps import StoredStep
-from outbox_core.engine.workflows.store.steps_codec import step_document
+from outbox_core.engine.workflows.store.steps_codec import MOVES_SIGNALS, step_document
 from outbox_core.errors import DefinitiveError
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 Page = dict[int, StoredStep]
 
 CACHED_BYTES = 80 * 1024 * 1024
-"""How much memory a process uses for decoded pages. It is more than the pages of the longest workflow."""
+"""How much memory a process uses for decoded pages. A workflow whose pages need more reads them in every run."""
 
 _PREFIX = f"{LARGE}-page-"
 """With this word in a step, an erasure by search knows that it cannot search the task."""
@@ -124,6 +124,12 @@ def with_paged_steps(tenant: EngineTenant, task: StoredEffect) -> StoredEffect:
     moved = _in_ranges(_read_pages(tenant.effects.chunks, ranges), ranges)
     steps = {str(position): step_document(step) for position, step in moved.items()}
     return task.with_steps(steps)
+
+
+def lost_signal_pages(task: StoredEffect) -> list[PageRange]:
+    """Return the ranges that `with_paged_steps` could not read for a task, if signals may have moved to them."""
+    steps = task.steps if task.document.get(MOVES_SIGNALS) else {}
+    return [one for step in steps.values() for one in step.pages if str(one.last) not in steps]
 
 
 def _in_ranges(pages: Mapping[str, Page], ranges: Iterable[PageRange]) -> Page:

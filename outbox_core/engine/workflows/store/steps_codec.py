@@ -40,7 +40,10 @@ PAGED: Final = "has pages"
 MOVES_SIGNALS = "moves_signals"
 """The field that says that steps hold signals or replies. The number of signals is then no longer a free position."""
 
-RECEIPT_FIELDS = ("replacement", MOVES_SIGNALS, PAGED_FIELD)
+KEEPS_REPLIES = "keeps_replies"
+"""The field that says that a restart has stored the task's replies as receipts."""
+
+RECEIPT_FIELDS = ("replacement", KEEPS_REPLIES, MOVES_SIGNALS, PAGED_FIELD)
 
 WOKEN = "woken"
 """The field that changes when a signal or a call's result makes a task due.
@@ -199,6 +202,14 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
     return fields, [replace(step, taken=workflow.signal_of(step)) for step in workflow.steps.values()]
 
 
+def reply_steps(task: Mapping[str, Any]) -> list[StoredStep]:
+    """Return the replies in a task's document, or none if its steps are malformed."""
+    try:
+        return [step for step in (decode_workflow(task) or Workflow()).steps.values() if step.reply_to]
+    except ValueError:
+        return []
+
+
 def signal_receipt_key(effect_id: str, signal_id: str) -> str:
     """Return the key of the receipt which records that a task has taken a signal that its document lacks."""
     return f"outbox-signal-{effect_id}|{signal_id}"
@@ -211,7 +222,7 @@ def reply_key(effect_id: str, signal_id: str) -> str:
 
 def has_receipts(task: Mapping[str, Any]) -> bool:
     """Return whether signals or replies may have left a task's document, given its RECEIPT_FIELDS."""
-    return bool(task.get("replacement") or (task.get(MOVES_SIGNALS) and task.get(PAGED_FIELD)))
+    return bool(task.get("replacement") or task.get(KEEPS_REPLIES) or (task.get(MOVES_SIGNALS) and task.get(PAGED_FIELD)))
 
 
 def entries_of(field: str) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateOne
 
+from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model import states
@@ -30,6 +31,7 @@ from outbox_core.engine.store.transitions_codec import edge_filter
 from outbox_core.engine.workflows.steps import MAX_SIGNALS, Caller, Recipient, RevokedError, Workflow
 from outbox_core.engine.workflows.store.steps_codec import (
     CONTINUED,
+    KEEPS_REPLIES,
     MOVES_SIGNALS,
     RECEIPT_FIELDS,
     WORKFLOW_FIELDS,
@@ -86,9 +88,15 @@ class StepWrites(EffectCollections):
         query = {**self._task(recipient.task_id), "received": recipient.received or None}
         return self._update(query, {"$set": {"received": recipient.received + 1}})
 
-    def give_back_signals(self, transaction: Transaction, task_id: str, signals: Mapping[int, Signal]) -> None:
-        fields = {f"signals.{position}": signal_document(signal) for position, signal in signals.items()}
-        self._update(self._task(task_id), {"$set": fields}, transaction)
+    def give_back_signals(
+        self, transaction: Transaction, task_id: str, signals: Mapping[int, Signal], replies: Sequence[StoredStep] = ()
+    ) -> None:
+        fields: dict[str, Any] = {f"signals.{position}": signal_document(one) for position, one in signals.items()}
+        if replies:
+            fields[KEEPS_REPLIES] = True
+            self._store_receipts(self._tenant, task_key(self._tenant, task_id), replies, transaction)
+        if fields:
+            self._update(self._task(task_id), {"$set": fields}, transaction)
 
     def list_chunks(self, claim: Claim, chunk_ids: Sequence[str]) -> None:
         self._write_in_run(claim, [{"$set": {"chunks": with_chunks(list(chunk_ids))}}])
