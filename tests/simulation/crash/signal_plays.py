@@ -10,6 +10,7 @@ from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.run.running import assigned
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+from tests.simulation.crash.page_plays import _page_play
 from tests.simulation.crash.step_plays import (
     _SENT,
     FLOW,
@@ -33,14 +34,18 @@ from tests.simulation.crash.step_plays import (
 _RESTART = OperatorRequest(by="operator", why="a test", operation="restart")
 
 
-@_task
-def answers(self):
+def _answer(task):
     values = []
     for _ in range(2):
-        signal = self.step.receive("next", ["item", "other"])
-        self.step.reply(signal, signal.value)
+        signal = task.step.receive("next", ["item", "other"])
+        task.step.reply(signal, signal.value)
         values.append(signal.value)
     _note("saw", ("values", tuple(values)))
+
+
+@_task
+def answers(self):
+    _answer(self)
 
 
 @_task
@@ -53,10 +58,26 @@ def closes(self):
 
 @_task
 def fails_once_after_signals(self):
+    is_restarted = _row(_actor.get().scene).get("trace", {}).get(REPEATS)
     values = tuple(self.step.receive("next", "item").value for _ in range(2))
-    if not _row(_actor.get().scene).get("trace", {}).get(REPEATS):
+    for value in values:
+        self.step.reply(value, "second" if is_restarted else value)
+    if not is_restarted:
         raise OSError("down")
     _note("saw", ("values", values))
+
+
+@_task
+def answers_and_goes_on(self):
+    _answer(self)
+    for _ in range(2):
+        self.step.run("more", int)
+
+
+@_task
+def answers_and_is_replaced(self):
+    _answer(self)
+    raise self.replace(child.si("x"))
 
 
 @_task
@@ -88,7 +109,21 @@ def _accepted_signal_is_read(scene):
         yield f"the task accepted {_noted(scene, 'accepted')}, and read {_noted(scene, 'read')}"
 
 
-_BOTH = _finishes(values=("one", "two"))
+def _remembers(*ran, **counts):
+    """The task still knows both signals' ids and first replies, wherever their steps are."""
+
+    def check(scene):
+        yield from _finishes(*ran, values=("one", "two"), **counts)(scene)
+        for value in ("one", "two"):
+            asked = (_row(scene)["_id"], value)
+            reply = scene.harness.store.results.answers([asked])[asked].reply
+            if f'["{value}"]' not in reply or not scene.store.effects.recipient(FLOW, signal_id=value).has_signal:
+                yield f"the signal {value} is forgotten, or has the reply {reply!r}"
+
+    return check
+
+
+_BOTH = _remembers()
 OF_SIGNALS = (
     _play("receive and reply", _stored(answers, _run), _BOTH, _then(_signal, _run), **_SENT),
     _play(
@@ -108,6 +143,13 @@ OF_SIGNALS = (
         _BOTH,
         _then(_restart, _run),
         **_SENT,
+    ),
+    _page_play("receipts of a page", _stored(answers_and_goes_on, _signal), _BOTH, promise="T13"),
+    _play(
+        "receipts of a replaced task",
+        _stored(answers_and_is_replaced, _signal),
+        _remembers("x", children=1),
+        promise="T13",
     ),
     _play("call without waiting", _stored(starts_a_child), _finishes("x", children=1)),
 )

@@ -2,6 +2,7 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from datetime import timedelta
 
 import pytest
@@ -216,6 +217,37 @@ def test_a_signal_that_races_with_the_close_is_either_read_or_refused(kit_servic
             kit_service.outbox.signal("one", "add", 1)
     kit.run_for("2m")
     assert result(kit_service) == (None if method == "deliver" else 1)
+
+
+def test_a_signal_behind_an_undelivered_one_keeps_the_inbox_open(kit_service, kit, monkeypatch):
+    outbox, close = kit_service.outbox, StepWrites.close_inbox
+
+    def send_both():
+        in_transaction(outbox, lambda _: outbox.signal("one", "other"))
+        outbox.signal("one", "add", 1)
+
+    def after_the_signals(*args):
+        monkeypatch.setattr(StepWrites, "close_inbox", close)
+        Context().run(send_both)
+        return close(*args)
+
+    monkeypatch.setattr(StepWrites, "close_inbox", after_the_signals)
+    kit_service.start(closing)
+    kit.run_for("2m")
+    assert result(kit_service) == 1
+
+
+def test_an_inbox_stays_closed_when_steps_move_to_pages(kit_service):
+    def code(step):
+        for look in range(8):
+            step.receive("look", "add", 0, close=look == 1)
+        step.sleep("save", "1m")
+
+    with pages_of_two_steps():
+        kit_service.start(code)
+    assert kit_service.row.moved_steps
+    with pytest.raises(CallEndedError, match="has closed its inbox"):
+        send(kit_service, [1])
 
 
 def test_a_signal_that_commits_after_the_close_is_kept_as_a_failed_call(app):
