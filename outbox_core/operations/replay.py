@@ -146,7 +146,7 @@ class PageSettler:
             elif name := self._forgotten_for_undo(row):
                 unfit[row.effect_id] = f"its undo needs the result of step {name!r}; retry it as it is, or cancel it"
             elif any(one.last >= first_forgotten for one in lost_signal_pages(row)):
-                unfit[row.effect_id] = "signals that it has read may be in a lost page; cancel it, and call the task again"
+                unfit[row.effect_id] = "its signals may be in a lost page; cancel it, and call the task again"
             elif not _can_be_given_back(self._forgotten_signals(row)):
                 unfit[row.effect_id] = "it has read too many signals to read them again; retry it from a later step"
             elif is_stored_call_expired(without_steps if self._request.from_start else row, now):
@@ -203,15 +203,15 @@ class PageSettler:
         settle = effects.replay if self._settling is Settling.REPLAY else effects.discard
         with self._store.transactions.begin() as transaction:
             is_restart = self._settling is Settling.REPLAY and (request.from_start or request.from_step)
-            before = effects.stored([letter.letter_id for letter in letters], transaction) if is_restart else {}
+            tasks = [letter for letter in letters if letter.sub_id == TASKS]
+            before = effects.stored([letter.letter_id for letter in tasks], transaction) if is_restart else {}
             settled = settle(transaction, [letter.key for letter in letters], request, upto=upto)
             restarted = [task for task in before.values() if task.effect_id in settled and task.state == State.FAILED]
             for task in restarted:
                 signals = self._forgotten_signals(with_paged_steps(self._store, task))
                 effects.give_back_signals(transaction, task.task_id, signals, reply_steps(task.document))
             permits = self._cancel_children(restarted, request.step_positions, transaction)
-            task_ids = [letter.event_id for letter in letters if letter.sub_id == TASKS and letter.letter_id in settled]
-            if task_ids:
+            if task_ids := [letter.event_id for letter in tasks if letter.letter_id in settled]:
                 self._tell_chords(effects.relatives(task_ids, transaction), transaction)
             transaction.commit()
         announce_finished(effects, self._runtime.hints, self._store.tenant_id, permits)
