@@ -222,7 +222,9 @@ def reply_key(effect_id: str, signal_id: str) -> str:
 
 def has_receipts(task: Mapping[str, Any]) -> bool:
     """Return whether signals or replies may have left a task's document, given its RECEIPT_FIELDS."""
-    return bool(task.get("replacement") or task.get(KEEPS_REPLIES) or (task.get(MOVES_SIGNALS) and task.get(PAGED_FIELD)))
+    return bool(
+        task.get("replacement") or task.get(KEEPS_REPLIES) or (task.get(MOVES_SIGNALS) and task.get(PAGED_FIELD))
+    )
 
 
 def entries_of(field: str) -> dict[str, Any]:
