@@ -341,8 +341,10 @@ class EffectStore(EffectWriter, Protocol):
     def keep_inbox_open(self, recipient: Recipient) -> bool:
         """Make `close_inbox` fail in the task's current run. Returns False if its `received` has changed."""
 
-    def give_back_signals(self, transaction: Transaction, task_id: str, signals: Mapping[int, Signal]) -> None:
-        """Store signals at their former positions, because the steps that had taken them are forgotten."""
+    def give_back_signals(
+        self, transaction: Transaction, task_id: str, signals: Mapping[int, Signal], replies: Sequence[StoredStep] = ()
+    ) -> None:
+        """Store signals at their former positions, and replies as receipts, because a restart forgets their steps."""
 
     def caller(self, task_id: str) -> Caller | None:
         """Read a task with its steps and signals, or return None if it does not exist."""
