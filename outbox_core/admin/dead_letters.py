@@ -41,6 +41,7 @@ AUDIT_SIGNALLED = "effect:signalled"
 AUDIT_CALLED_AGAIN = "effect:called-again"
 AUDIT_MADE_DUE = "effect:made-due"
 AUDIT_TERMINATED = "effect:terminated"
+AUDIT_WAIT_ENDED = "effect:wait-ended"
 
 SETTLED_BY_OPERATORS = (AUDIT_CANCELLED, AUDIT_DISCARDED, AUDIT_REMATCHED)
 """Audit codes after which an effect needs no more work."""

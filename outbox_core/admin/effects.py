@@ -148,6 +148,13 @@ class AdministeredEffects(EffectStore, Protocol):
         blocked. They lose that wait, become due and keep their state.
         """
 
+    def end_wait(self, transaction: Transaction, task: StoredEffect, position: str, request: OperatorRequest) -> bool:
+        """Move the end of a suspended task's wait, the step at `position`, to now. Make the task due, and audit that.
+
+        Returns False if the task has been claimed or has ended since it was read. A paused task stays paused. A
+        repeated call with the same request changes nothing, and returns True.
+        """
+
     def cancel_matches(
         self, transaction: Transaction, effect_ids: Sequence[str], request: OperatorRequest
     ) -> frozenset[str]:

@@ -273,12 +273,14 @@ def _effect_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
 
 def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
     """Yield the last finished steps, what is known of the task's path, and the signals that will be taken first."""
+    count = found.earlier_steps + len(found.steps)
     if found.steps:
-        yield f"finished steps ({len(found.steps)}):"
-    if len(found.steps) > shown:
-        yield f"  {len(found.steps) - shown} earlier ones; --json shows all"
+        yield f"finished steps ({count}):"
+    if count > shown:
+        whole = "`outbox explain task ID --json`" if found.earlier_steps else "--json"
+        yield f"  {count - shown} earlier ones; {whole} shows all"
     for step in found.steps[-shown:]:
-        result = step.failure or step.value
+        result = step.failure or " ".join(filter(None, (step.note, step.value)))
         took = "" if step.duration is None else f", in {span(step.duration)}"
         kind = f"{step.kind}, not reached by the last run" if step.is_unreached else step.kind
         yield f"  {step.label} ({kind}) at {moment(step.at)}{took}" + (f": {result}" if result else "")

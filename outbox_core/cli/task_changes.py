@@ -1,4 +1,4 @@
-"""`outbox tasks retry`, `again`, `run`, `cancel`, `terminate`, `move` and `erase`."""
+"""`outbox tasks retry`, `again`, `run`, `end-wait`, `cancel`, `terminate`, `move` and `erase`."""
 
 from __future__ import annotations
 
@@ -50,6 +50,9 @@ _HELP = {
     "Suspended tasks are included by id, --state suspended, --step or --accept-changes. They run their code again, and "
     "their waits do not end. With --accept-changes, a task whose code still reaches its wait is suspended again, and "
     "keeps its signals.",
+    TaskAction.END_WAIT: "End a sleep, or time out a wait for a signal.\n\nThis also applies to a wait without a "
+    "timeout: wait_for raises StepTimeoutError, and receive returns None. A signal that has already arrived is still "
+    "taken, and pauses and limits still apply. A filter must include --step, so --all is refused.",
     TaskAction.CANCEL: "Cancel tasks that are not running.\n\nTheir results become REVOKED, and the rest of their "
     "chains never run. Failed tasks without undos are cancelled only by id or with --state failed.",
     TaskAction.TERMINATE: "Cancel tasks, and interrupt those that are running.\n\nThe tasks that they wait for are "
@@ -75,12 +78,14 @@ JSON: {"action", "dry_run": BOOL, "changed": N, "unchanged": N,
 _DONE = {
     TaskAction.RETRY: "retried",
     TaskAction.RUN: "made due",
+    TaskAction.END_WAIT: "woken",
     TaskAction.CANCEL: "cancelled",
     TaskAction.TERMINATE: "terminated",
     TaskAction.MOVE: "moved",
     TaskAction.ERASE: "erased",
     TaskAction.AGAIN: "called again",
 }
+_COUNTING_REFUSALS = {TaskAction.AGAIN, TaskAction.RETRY, TaskAction.END_WAIT}
 _INSTEAD = {
     TaskState.RUNNING: "; `outbox tasks terminate` interrupts it",
     TaskState.FAILED: "; `outbox tasks retry` runs it again",
@@ -181,7 +186,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
                 if counts.settled and not yes and (is_erasure or not task_ids):
                     say_remains(counts.remains)
                     _confirm(action, counts.settled, accept_changes=accept_changes)
-                total = counts.seen if action in {TaskAction.AGAIN, TaskAction.RETRY} else counts.settled
+                total = counts.seen if action in _COUNTING_REFUSALS else counts.settled
                 with progress_bar(action, lambda: total, hidden=as_json) as progress, ctrl_c() as stopping:
                     report = query.change(action, **options, as_of=counts.until, progress=progress, stopping=stopping)
                 if action in {TaskAction.CANCEL, TaskAction.TERMINATE}:
@@ -212,7 +217,8 @@ def _explaining_unknown_ids(outbox: Outbox) -> Iterator[None]:
 def _confirm(action: TaskAction, count: int, *, accept_changes: bool) -> None:
     if accept_changes:
         say("warning: if the new code does not reach a task's wait, the task continues without it")
-    confirm("repeat" if action is TaskAction.AGAIN else action, counted(count, "task"), _DONE[action])
+    verbs = {TaskAction.AGAIN: "repeat", TaskAction.END_WAIT: "wake"}
+    confirm(verbs.get(action, action), counted(count, "task"), _DONE[action])
 
 
 def _warn_if_not_consumed(outbox: Outbox, queue: str | None) -> None:

@@ -19,7 +19,7 @@ from outbox_core.common.tags import tag_entries
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT, TASK
 from outbox_core.engine.model.workers import node_name
-from outbox_core.operations.explain.history import run_end, span
+from outbox_core.operations.explain.history import moment, run_end, span
 from outbox_core.tasks.scan import UNKNOWN_PLACE
 from outbox_core.tasks.states import TaskState
 
@@ -234,6 +234,13 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         print_table(("run", "took", "worker", "outcome"), runs, folds=("outcome",))
     if steps := list(step_lines(explanation, _STEPS_SHOWN)):
         echo("\n" + "\n".join(steps))
+    if detail.replaced:
+        echo("\nearlier calls with this id, which were replaced:")
+        calls = (
+            (call.number, call.name, moment(call.called_at), moment(call.replaced_at), f"{call.steps:,}")
+            for call in detail.replaced
+        )
+        print_table(("number", "task", "called", "replaced", "steps"), calls)
     if detail.log:
         echo(f"\nlast log lines of the failed run (UTC):\n{textwrap.indent(detail.log, '  ')}")
     if detail.traceback:

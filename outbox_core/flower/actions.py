@@ -25,6 +25,7 @@ from outbox_core.flower.limit_pages import limit_part
 from outbox_core.flower.pages import DEAD_FILTERS, find_letters
 from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
+from outbox_core.operations.explain.history import wait_text
 from outbox_core.operations.limits.api import parse_values
 from outbox_core.operations.tasks.changes import TaskAction, states_for
 from outbox_core.operations.tasks.names import unknown_scope
@@ -42,6 +43,7 @@ _PREVIEW: dict[str, Any] = {"by": "preview", "why": "preview", "dry_run": True}
 _TASKS_DONE = {
     "retry": "retried",
     "run": "made due",
+    "end-wait": "woken",
     "accept": "resumed, and allowed to skip the wait",
     "cancel": "cancelled",
     "terminate": "terminated",
@@ -80,7 +82,7 @@ class ActionPage(Page):
 
     def _variables(self) -> dict[str, Any]:
         action = self._action()
-        verb, _, scope = self.given("do").partition("-")
+        verb, scope = [*self.given("do").rsplit("-", 1), ""][:2]
         preview = self.count(("preview", self.request.query), action.preview) if action.preview else None
         about: dict[str, object] = {}
         detail = None
@@ -90,6 +92,8 @@ class ActionPage(Page):
             about = {"call": f"{detail.task.name}({arguments})", "state": detail.task.state}
             if detail.task.held_at and detail.explanation.wait:
                 about |= {"open_wait": detail.explanation.wait.name, "held_at": detail.task.held_at}
+            elif verb == "end-wait" and detail.explanation.wait:
+                about["wait"] = wait_text(detail.explanation.wait)
         elif scope == "schedule":
             schedule = self.outbox.task_schedule(action.target["schedule"])
             about = {"call": f"{schedule.task}({schedule.arguments})", "when": schedule.when, "state": schedule.state}
@@ -146,8 +150,8 @@ class ActionPage(Page):
                 return self._settle_all(verb.removesuffix("-all"))
             case "retry-tasks" | "run-tasks" | "cancel-tasks" | "terminate-tasks" | "again-tasks" | "cancel" | "run":
                 return self._change_tasks(verb.removesuffix("-tasks"))
-            case "accept-tasks":
-                return self._change_tasks("accept")
+            case "accept-tasks" | "end-wait-tasks":
+                return self._change_tasks(verb.removesuffix("-tasks"))
             case "replay" | "discard":
                 return self._settle_one(verb)
             case "again":
@@ -283,6 +287,7 @@ class ActionPage(Page):
 
         noun = "a task" if "id" in filters else "tasks"
         titles = {"run": f"Run {noun} now", "again": f"Run {noun} again", "accept": f"Accept changes for {noun}"}
+        titles["end-wait"] = f"End the wait of {noun}"
         title = titles.get(verb, f"{verb.title()} {noun}")
         back = self.link(
             "task" if "id" in filters else "tasks", **(dict(parse_qsl(self.given("list"))) if rows else filters)

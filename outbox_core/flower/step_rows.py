@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import HistoryEntry, StepEntry
     from outbox_core.operations.explain.model import StepSummary
+    from outbox_core.operations.explain.steps import EarlierSteps
     from outbox_core.operations.tasks.model import StoredTask
 
 _UNKNOWN_STEP = "after the last finished step"
@@ -48,17 +49,18 @@ class Step:
     ended: datetime | None = None
     until: datetime | None = None
     value: str = ""
+    note: str = ""
     error: str = ""
     chord_id: str = ""
     retries: Sequence[Retry] = ()
 
 
-def steps_of(task: StoredTask, effect: StoredEffect, now: datetime) -> list[Step]:
-    """Return a task's steps in the order in which they were stored. The step that has raised its error comes last."""
-    finished = deque(describe_steps(effect, now))
+def steps_of(task: StoredTask, effect: StoredEffect, now: datetime, earlier: EarlierSteps) -> list[Step]:
+    """Return the steps after the `earlier` ones as they were stored. The step that has raised its error comes last."""
+    finished = deque(describe_steps(effect, now, earlier))
     off_path = _off_path(effect)
     steps = []
-    for position, entry in effect.steps.items():
+    for position, entry in earlier.later_steps(effect).items():
         if finished and finished[0].label == label_of(entry):
             step = _finished(entry, finished.popleft())
         else:
@@ -112,12 +114,14 @@ def _finished(entry: StepEntry, summary: StepSummary) -> Step:
         began=entry.began,
         ended=summary.at,
         value=summary.value,
+        note=summary.note,
         error=f"{summary.error_class}: {summary.error}" if summary.error_class else "",
         chord_id=entry.chord_id,
     )
 
 
 def _open(entry: StepEntry, task: StoredTask) -> Step:
+    names = () if task.finished_at else entry.signal_names
     return Step(
         label=label_of(entry),
         state="not finished" if task.finished_at else "suspended",
@@ -125,6 +129,7 @@ def _open(entry: StepEntry, task: StoredTask) -> Step:
         began=entry.began or entry.at,
         ended=task.finished_at,
         until=None if entry.kind == StepKind.CALL else entry.until,
+        note=f"waits for {' or '.join(repr(one_line(name)) for name in names)}" if names else "",
         chord_id=entry.chord_id,
     )
 

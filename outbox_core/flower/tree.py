@@ -38,7 +38,8 @@ class Row:
 
     A "node" is a task, group or chord. A "step" that is a call has the `node` of its chord, and `count` rows for its
     members. A "turn" has a `step` that sums up one pass through a loop. An "action" is an operator's. "earlier" stands
-    for the `count` first steps of a node, and "folded" for its members that are left out.
+    for the `count` first steps of a node, "unread" for those before them that no page shows, and "folded" for its
+    members that are left out.
     """
 
     kind: str
@@ -123,7 +124,10 @@ def _start(part: Step | Turn) -> datetime:
 
 
 class Tree:
-    """`steps` and `actions` are by task id. With `all_steps`, no step of the task `asked_id` is left out."""
+    """`steps`, `actions` and `unread` are by task id. With `all_steps`, no step of the task `asked_id` is left out.
+
+    `unread` counts the steps of a long workflow that precede its `steps`.
+    """
 
     def __init__(
         self,
@@ -133,7 +137,9 @@ class Tree:
         asked_id: str,
         *,
         all_steps: bool,
+        unread: Mapping[str, int],
     ) -> None:
+        self._unread = unread
         self._steps = steps
         self._actions = actions
         self._asked_id = asked_id
@@ -174,7 +180,8 @@ class Tree:
         others = [child for child in others if not child.undo_of]
         shown = self._shown_parts(task, [_with_members(step, calls.get(step.label)) for step in steps], calls)
         left_out = len(steps) - sum(len(_steps_in(part)) for part in shown)
-        rows = [Row(kind="earlier", depth=depth, node=task, count=left_out)] if left_out else []
+        counts = {"unread": self._unread.get(task.id, 0), "earlier": left_out}
+        rows = [Row(kind=kind, depth=depth, node=task, count=count) for kind, count in counts.items() if count]
         step_rows = [(_start(part), self._part_rows(task, part, calls, depth)) for part in shown]
         action_rows = [
             (action.at or EPOCH, [Row(kind="action", depth=depth, action=action)])
@@ -190,7 +197,8 @@ class Tree:
         parts: list[Step | Turn] = list(steps)
         limit = _MAX_INNER_STEPS
         if is_asked or not task.parent:
-            parts = with_turns(steps, is_running=task.state == TaskState.RUNNING)
+            if not self._unread.get(task.id):  # The turns could not be numbered.
+                parts = with_turns(steps, is_running=task.state == TaskState.RUNNING)
             limit = _MAX_STEPS + min(MAX_TURNS, sum(isinstance(part, Turn) for part in parts))
         if is_asked and self._all_steps:
             return parts

@@ -14,7 +14,8 @@ from outbox_core.flower.step_rows import steps_of
 from outbox_core.flower.timeline import Timeline
 from outbox_core.flower.tree import Tree, lone_node
 from outbox_core.operations.explain.history import describe_effect
-from outbox_core.operations.tasks.lookup import rows_by_id, with_all_steps
+from outbox_core.operations.tasks.latest_steps import with_latest_steps
+from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.workflow import member_page, view_workflow
 from outbox_core.operations.tasks.workflow.model import BY_URGENCY
 
@@ -35,6 +36,7 @@ _ACTIONS = (
     dead_letters.AUDIT_CALLED_AGAIN,
     dead_letters.AUDIT_MADE_DUE,
     dead_letters.AUDIT_TERMINATED,
+    dead_letters.AUDIT_WAIT_ENDED,
 )
 _MAX_AUDITED_TASKS = 10
 _MAX_ACTIONS = 10
@@ -61,10 +63,11 @@ def tree_variables(
     now = outbox.store.maintenance.now()
     stored = {row.effect_id: row for row in rows_by_id(outbox.store, {task.effect_id for task in tasks.values()})}
     tasks = {task_id: task for task_id, task in tasks.items() if task.effect_id in stored}
-    steps = {
-        task_id: steps_of(task, with_all_steps(outbox.store, stored[task.effect_id]), now)
-        for task_id, task in tasks.items()
-    }
+    steps, unread = {}, {}
+    for task_id, task in tasks.items():
+        effect, earlier = with_latest_steps(outbox.store, stored[task.effect_id])
+        steps[task_id] = steps_of(task, effect, now, earlier)
+        unread[task_id] = earlier.number
     if workflow is None and not any(steps.values()):
         return {"rows": ()}
     audited = _audited(outbox, list(tasks.values()), detail)
@@ -73,7 +76,7 @@ def tree_variables(
         for task_id, task in tasks.items()
     }
     return {
-        "rows": Tree(nodes, steps, actions, asked_id, all_steps=all_steps).rows(),
+        "rows": Tree(nodes, steps, actions, asked_id, all_steps=all_steps, unread=unread).rows(),
         "timeline": Timeline(list(tasks.values()), now),
     }
 

@@ -199,8 +199,9 @@ def test_only_a_held_task_offers_to_accept_its_changes(client, flower, documents
     documents.start(documents.reviewing)
     assert links(loaded(client, PAGE), "Accept changes") == []
     documents.release(documents.paying)
-    assert "1 made due." in submit(client, form_of(client, *links(loaded(client, PAGE), "Run now")))
+    assert "1 made due." in submit(client, form_of(client, "/outbox/action?do=run-tasks&id=one"))
     documents.kit.drain_and_run_all()
+    assert [len(links(loaded(client, PAGE), caption)) for caption in ("Run now", "End the wait")] == [1, 0]
     assert "  review wait_for workflow changed the last run did not reach this step" in tree(client)
     assert links(loaded(flower(), PAGE), "Accept changes") == []
     submit(client, form_of(client, *links(loaded(client, PAGE), "Accept changes")))

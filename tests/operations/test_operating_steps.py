@@ -224,7 +224,7 @@ def test_flower_shows_steps_as_text_and_offers_to_run_now(flows, app, monkeypatc
         "ValueError",
         "with no timeout",
         ">Cancel<",
-        ">Run now<",
+        ">End the wait<",
         html.escape(MARKUP),
     ]
     assert [text for text in expected if text not in page] == []

@@ -53,6 +53,8 @@ def _store_selected(app):
         tasks["charge"].apply_async(task_id=f"failed-{number}", tags={"user": 42})
         tasks["remind"].apply_async(task_id=f"later-{number}", countdown=86_400, tags={"user": 42})
     tasks["approve"].apply_async(task_id="suspended", tags={"user": 42, "plan": "pro"})
+    for task_id in ("woken-1", "woken-2"):
+        tasks["approve"].apply_async(task_id=task_id)
     tasks["limited"].apply_async(countdown=86_400)
     members = [tasks["receipt"].s().set(task_id=f"member-{number}") for number in range(3)]
     chord(members, tasks["receipt"].s().set(task_id="body"), app=app, task_id="group").delay()

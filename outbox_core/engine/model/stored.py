@@ -38,6 +38,7 @@ from outbox_core.engine.model.repeats import REPEAT
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored_entries import (
     HistoryEntry,
+    ReplacedCall,
     RunTimes,
     SignalEntry,
     StepEntry,
@@ -750,6 +751,20 @@ class StoredEffect:
     def is_replacement(self) -> bool:
         """Whether it has taken over the id of a task that called `replace`."""
         return bool(self.document.get("replacement"))
+
+    @property
+    def replaced_calls(self) -> list[ReplacedCall]:
+        """The latest calls that had its id before it, newest first."""
+        return [
+            ReplacedCall(
+                number=stored_count(entry, "number"),
+                name=stored_text(entry, "name"),
+                called_at=stored_time(entry, "called_at"),
+                replaced_at=stored_time(entry, "replaced_at"),
+                steps=stored_count(entry, "steps"),
+            )
+            for entry in self._listed("replaced_calls")
+        ]
 
     @property
     def is_continued(self) -> bool:

@@ -25,6 +25,18 @@ class RunTimes(NamedTuple):
     duration: timedelta
 
 
+@dataclass(frozen=True, slots=True)
+class ReplacedCall:
+    """What is kept of a call after its replacement has taken over its id. It has none of the application's data."""
+
+    number: int
+    """Which call with that id it was, counting from 1."""
+    name: str
+    called_at: datetime | None
+    replaced_at: datetime | None
+    steps: int
+
+
 def read_run_times(document: Mapping[str, Any]) -> RunTimes | None:
     """Return the run times in an effect or a history entry, or None if they are missing or from an earlier claim."""
     claimed_at = stored_time(document, "claimed_at")
@@ -213,6 +225,11 @@ class StepEntry:
     def holds_signal(self) -> bool:
         """Whether its signal has moved into it, and would be removed with it."""
         return "taken" in self.document
+
+    @property
+    def closes(self) -> bool:
+        """Whether it is a `receive` that has closed the inbox."""
+        return self.document.get("closes") is True
 
     @property
     def signal_names(self) -> list[str]:

@@ -15,6 +15,7 @@ from outbox_core.admin.dead_letters import (
     AUDIT_REPLAYED,
     AUDIT_SIGNALLED,
     AUDIT_TERMINATED,
+    AUDIT_WAIT_ENDED,
     REPAIRED,
 )
 from outbox_core.common.ids import is_event_id, split_key, task_key
@@ -44,7 +45,14 @@ from outbox_core.operations.explain.model import (
     skip_text,
 )
 from outbox_core.operations.explain.obstacles import obstacles
-from outbox_core.operations.explain.steps import describe_patches, describe_signals, describe_steps, describe_wait
+from outbox_core.operations.explain.steps import (
+    NONE_EARLIER,
+    EarlierSteps,
+    describe_patches,
+    describe_signals,
+    describe_steps,
+    describe_wait,
+)
 from outbox_core.operations.explain.task import own_reasons, task_status
 from outbox_core.operations.listing import event_id_of
 from outbox_core.tasks.display import one_line
@@ -81,6 +89,7 @@ _AUDITED = {
 }
 _WITHOUT_UNDO = " without undo"
 _RESTARTED = "replayed from the"
+_WOKEN = "woken from the step"
 _BATCHES_EACH = 10
 """Average batches read per sequence number. An event is drained again if the cursor is rewound."""
 
@@ -158,7 +167,12 @@ def _card_verdict(card: Card | None, verdicts: Sequence[str]) -> str:
 
 
 def explain_stored(
-    context: ExplainContext, effect_id: str, stored: StoredEffect | None, *, data: bool = False
+    context: ExplainContext,
+    effect_id: str,
+    stored: StoredEffect | None,
+    *,
+    data: bool = False,
+    earlier: EarlierSteps = NONE_EARLIER,
 ) -> EffectExplanation:
     """Explain an effect, or only its run record if the effect has expired.
 
@@ -207,7 +221,8 @@ def explain_stored(
         event=event,
         card=card,
         asked=asked,
-        steps=describe_steps(stored, context.now) if stored else (),
+        steps=describe_steps(stored, context.now, earlier) if stored else (),
+        earlier_steps=earlier.number,
         signals=describe_signals(stored) if stored else (),
         wait=describe_wait(stored) if stored else None,
         status=status,
@@ -244,11 +259,11 @@ def _card_of(store: TenantStore, event: EventExplanation) -> Card | None:
 
 
 def _with_restarts(effect: EffectSummary, audited: Sequence[OperatorAction]) -> EffectSummary:
-    """Say from which step each retry began, and which stop skipped the undos. Only the audit log records that."""
+    """Add what only the audit log records: the step of a retry or an ended wait, and which stop skipped the undos."""
     restarts = {
         action.operation: action
         for action in audited
-        if action.what.startswith(_RESTARTED) or action.what.endswith(_WITHOUT_UNDO)
+        if action.what.startswith((_RESTARTED, _WOKEN)) or action.what.endswith(_WITHOUT_UNDO)
     }
     return replace(effect, asked=tuple(restarts.get(action.operation, action) for action in effect.asked))
 
@@ -259,6 +274,8 @@ def _operator_action(record: AuditRecord) -> OperatorAction:
         what = f"{_RESTARTED} start"
     elif step := record.detail.get("from_step"):
         what = f"{_RESTARTED} step {step!r}"
+    elif record.code == AUDIT_WAIT_ENDED:
+        what = f"{_WOKEN} {one_line(str(record.detail.get('step')))!r}"
     elif record.detail.get("accept_changes"):
         what = ACCEPTED
     elif record.detail.get("without_undo"):

@@ -255,7 +255,8 @@ class StepSummary:
 
     `value` is redacted JSON, which may be cut. It is "" if the step has none, if it is not stored as JSON, or if the
     call has `argsrepr` or `kwargsrepr`. Steps that an earlier release stored have no `duration`.
-    A step `is_unreached` if the task's last complete run did not reach it.
+    A step `is_unreached` if the task's last complete run did not reach it. `note` says what the value of a
+    `receive`, a reply or a start is, such as "signal 'add'".
     """
 
     label: str
@@ -267,6 +268,7 @@ class StepSummary:
     caught: bool = False
     duration: timedelta | None = None
     is_unreached: bool = False
+    note: str = ""
 
     @property
     def failure(self) -> str:
@@ -310,6 +312,8 @@ class EffectExplanation:
     `row` is None if the effect was removed; `run` may outlive it. `asked` lists operator actions from the audit log,
     oldest first. Only a task has `steps`, `signals`, a `wait`, a `status` in Celery's words and the `reasons` why it
     has not run. `skipped_wait` and `patches` are as in `TaskDetail`.
+
+    In a `TaskDetail`, `steps` has only the last 2,000, and `earlier_steps` counts the others.
     """
 
     tenant_id: str
@@ -322,6 +326,7 @@ class EffectExplanation:
     card: Card | None
     asked: tuple[OperatorAction, ...] = ()
     steps: tuple[StepSummary, ...] = ()
+    earlier_steps: int = 0
     signals: tuple[SignalSummary, ...] = ()
     wait: WaitSummary | None = None
     status: str = ""

@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import dropwhile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.redaction import redact_value, without_values
 from outbox_core.engine.model.call_messages import read_message
@@ -26,16 +26,36 @@ _SHORT_CHARS = 1_000
 """Redacting is slow, so a longer result is described by its size if `_REDACTED_CHARS` of results follow it."""
 
 
-def describe_steps(task: StoredEffect, now: datetime | None) -> tuple[StepSummary, ...]:
-    """Return the finished steps, in the order in which they were first stored."""
+class EarlierSteps(NamedTuple):
+    """The steps of a long workflow that are not shown."""
+
+    end: int = 0
+    """The position after the last of them."""
+    number: int = 0
+    secrets: Sequence[str] = ()
+    """The secrets that they have returned."""
+
+    def later_steps(self, task: StoredEffect) -> dict[str, StepEntry]:
+        """Return the steps of a task that follow them, by position."""
+        return {at: step for at, step in task.steps.items() if not at.isdecimal() or int(at) >= self.end}
+
+
+NONE_EARLIER = EarlierSteps()
+
+
+def describe_steps(
+    task: StoredEffect, now: datetime | None, earlier: EarlierSteps = NONE_EARLIER
+) -> tuple[StepSummary, ...]:
+    """Return the finished steps after the `earlier` ones, in the order in which they were first stored."""
     hidden = hides_arguments(task)
-    secrets = hidden_in_task(task) if task.steps else []
+    steps = earlier.later_steps(task)
+    secrets = [*earlier.secrets, *hidden_in_task(task)] if steps else []
     signals = task.signals
     until = task.done_at or now
     finished = []
     unreached = task.unreached_steps
-    later_chars = sum(len(step.value) for step in task.steps.values())
-    for position, step in task.steps.items():
+    later_chars = sum(len(step.value) for step in steps.values())
+    for position, step in steps.items():
         later_chars -= len(step.value)
         is_sized = later_chars > _REDACTED_CHARS and len(step.value) > _SHORT_CHARS
         value = "" if hidden else f"({len(step.value):,} bytes)" if is_sized else _step_value(step, signals, secrets)
@@ -58,6 +78,7 @@ def describe_steps(task: StoredEffect, now: datetime | None) -> tuple[StepSummar
             caught=step.caught,
             duration=max(at - began, timedelta(0)) if at and began else None,
             is_unreached=position in unreached,
+            note=_note(step, signals),
         )
         finished.append(summary)
     return tuple(finished)
@@ -81,11 +102,20 @@ def describe_signals(task: StoredEffect) -> tuple[SignalSummary, ...]:
         SignalSummary(
             signal_id=one_line(signal.signal_id),
             name=one_line(signal.name),
-            value="" if hidden else _signal_value(signal),
+            value="" if hidden else _json_value(signal.value, signal.name, ()),
         )
         for position, signal in task.signals.items()
         if position not in taken
     )
+
+
+def waiting_step(task: StoredEffect) -> tuple[str, StepEntry] | None:
+    """Return the position and the step of the wait in which a task's last run has ended."""
+    number = task.open_wait.number if task.open_wait else 0
+    for position, step in reversed(task.steps.items()):
+        if f"{step.kind}:{step.name}" == task.waits_for and number in {0, step.number}:
+            return position, step
+    return None
 
 
 def describe_wait(task: StoredEffect) -> WaitSummary | None:
@@ -93,8 +123,8 @@ def describe_wait(task: StoredEffect) -> WaitSummary | None:
     if not task.is_suspended:
         return None
     kind, _, name = task.waits_for.partition(":")
-    steps = [step for step in task.steps.values() if f"{step.kind}:{step.name}" == task.waits_for]
-    names = steps[-1].signal_names if steps else []
+    _position, step = waiting_step(task) or ("", None)
+    names = step.signal_names if step else []
     wait = WaitSummary(
         signal_names=tuple(map(one_line, [name] if kind == StepKind.WAIT_FOR else names)),
         kind=one_line(kind),
@@ -103,7 +133,7 @@ def describe_wait(task: StoredEffect) -> WaitSummary | None:
         children=tuple(one_line(child) for call in task.waiting_calls for child in call.children),
     )
     if task.open_wait and task.open_wait.held_at:
-        timeout = steps[-1].until if steps else None
+        timeout = step.until if step else None
         return replace(wait, until=timeout, held_at=one_line(task.open_wait.held_at), next_try=task.not_before)
     return wait
 
@@ -116,14 +146,26 @@ def describe_patches(task: StoredEffect) -> dict[str, bool]:
 def _step_value(step: StepEntry, signals: Mapping[str, SignalEntry], secrets: Sequence[str]) -> str:
     if step.signal_position is not None:
         signal = signals.get(step.signal_position)
-        return _signal_value(signal) if signal else ""
+        return _json_value(signal.value, signal.name, secrets) if signal else ""
     values = read_message(step.value).get("args")
-    return _value_text(values[0], step.name, secrets) if isinstance(values, list) and values else ""
+    if step.kind == StepKind.RECEIVE or not (isinstance(values, list) and values):
+        return ""
+    return _value_text(values[0], step.name, secrets)
 
 
-def _signal_value(signal: SignalEntry) -> str:
+def _note(step: StepEntry, signals: Mapping[str, SignalEntry]) -> str:
+    if step.kind == StepKind.RECEIVE and step.value:
+        return "no signal, so it closed the inbox" if step.closes else "no signal"
+    if step.kind == StepKind.RECEIVE and (signal := signals.get(step.signal_position or "")):
+        return f"signal {one_line(signal.name)!r}"
+    if step.kind == StepKind.REPLY and read_message(step.value).get("is_error"):
+        return "refused"
+    return "started" if step.kind == StepKind.START and step.value else ""
+
+
+def _json_value(text: str, name: str, secrets: Sequence[str]) -> str:
     try:
-        return _value_text(json.loads(signal.value), signal.name)
+        return _value_text(json.loads(text), name, secrets)
     except (ValueError, RecursionError):
         return ""
 

@@ -74,11 +74,16 @@ def _in_step(task: StoredTask) -> str:
     return f" in step {task.error_step!r}" if task.error_step else ""
 
 
+def _unread_text(effect: StoredEffect) -> str:
+    count = len(describe_signals(effect))
+    return f"; {count:,} {'signal is' if count == 1 else 'signals are'} unread" if count else ""
+
+
 def _ending_text(effect: StoredEffect, task: StoredTask, now: datetime) -> str:
     ago = f" {span(now - task.finished_at)} ago" if task.finished_at else ""
     if task.state in {TaskState.FAILED, TaskState.RAISED}:
         ending = "failed" if task.state is TaskState.FAILED else "raised an expected exception"
-        return f"{ending}{ago}{_in_step(task)}: {task.error or 'no error is stored'}"
+        return f"{ending}{ago}{_in_step(task)}: {task.error or 'no error is stored'}{_unread_text(effect)}"
     outcome = effect.outcome
     if outcome == DropReason.REVOKED and effect.terminated_claim:
         return f"terminated{ago}"

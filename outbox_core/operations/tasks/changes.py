@@ -55,6 +55,7 @@ class TaskAction(StrEnum):
 
     RETRY = "retry"
     RUN = "run"
+    END_WAIT = "end-wait"
     CANCEL = "cancel"
     TERMINATE = "terminate"
     MOVE = "move"
@@ -71,6 +72,7 @@ UNFINISHED_STATES = (TaskState.RUNNING, *_NOT_RUNNING)
 _STATES = {
     TaskAction.RETRY: (TaskState.FAILED,),
     TaskAction.RUN: (TaskState.SCHEDULED, TaskState.RETRYING, TaskState.SUSPENDED),
+    TaskAction.END_WAIT: (TaskState.SUSPENDED, TaskState.PAUSED),
     TaskAction.CANCEL: _NOT_RUNNING,
     TaskAction.TERMINATE: UNFINISHED_STATES,
     TaskAction.MOVE: (*_NOT_RUNNING, TaskState.FAILED),

@@ -12,7 +12,8 @@ from outbox_core.engine.model.states import State
 from outbox_core.operations.explain import explain_stored
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.masking import ShownCharge, call_for_display, charges_for_display
-from outbox_core.operations.tasks.lookup import find_task, with_all_steps
+from outbox_core.operations.tasks.latest_steps import with_latest_steps
+from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import call_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.engine.limits.quotas import Quota
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_entries import ReplacedCall
     from outbox_core.operations.explain.model import EffectExplanation
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.store import Store
@@ -46,6 +48,8 @@ class TaskDetail:
     `undos` are in the order in which they run, and `undo_status` is one sentence about them.
 
     `limits` has its key and its cost under each limit that has a function for them.
+
+    `replaced` has the last ten calls that had this id before a replacement, newest first.
     """
 
     task: StoredTask
@@ -63,6 +67,7 @@ class TaskDetail:
     undos: Sequence[UndoSummary] = ()
     undo_status: str = ""
     limits: Sequence[ShownCharge] = ()
+    replaced: Sequence[ReplacedCall] = ()
 
 
 def task_detail(
@@ -79,8 +84,8 @@ def task_detail(
     if effect.state == State.CLAIMED:
         effect = effect.with_started(store.search.started(context.now))
     progress = progress_of(store, [effect]).get(effect.effect_id, "")
-    effect = with_all_steps(store, effect)
-    explanation = explain_stored(context, effect.effect_id, effect, data=True)
+    effect, earlier = with_latest_steps(store, effect)
+    explanation = explain_stored(context, effect.effect_id, effect, data=True, earlier=earlier)
     task = stored_task(effect, context.now, progress, context.only_default_queue)
     arguments, indented = argument_texts(effect)
     undos = read_undos(store.workflows, effect.tenant_id, effect.task_id, context.now) if shows_undos(effect) else ()
@@ -91,7 +96,7 @@ def task_detail(
         reasons=explanation.reasons,
         arguments=arguments,
         indented_arguments=indented,
-        result=_printable(_result_text(effect)) if task.state is TaskState.SUCCEEDED else "",
+        result=_printable(_result_text(effect, earlier.secrets)) if task.state is TaskState.SUCCEEDED else "",
         traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.traceback)),
         log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.log)),
         explanation=explanation,
@@ -100,6 +105,7 @@ def task_detail(
         undos=undos,
         undo_status=undo_status(effect, undos),
         limits=charges_for_display(effect),
+        replaced=tuple(effect.replaced_calls),
     )
 
 
@@ -111,7 +117,7 @@ def argument_texts(effect: StoredEffect) -> tuple[str, str]:
     return arguments, indented if len(indented) <= MAX_PAYLOAD_CHARS else ""
 
 
-def _result_text(effect: StoredEffect) -> str:
+def _result_text(effect: StoredEffect, secrets: Sequence[str]) -> str:
     stored = effect.result
     if not stored:
         return ""
@@ -122,7 +128,7 @@ def _result_text(effect: StoredEffect) -> str:
         return "(not stored as JSON)"
     if meta.get("status") != "SUCCESS":
         return ""
-    return without_values(json_text(redact_value(meta["result"])), hidden_in_task(effect))
+    return without_values(json_text(redact_value(meta["result"])), [*secrets, *hidden_in_task(effect)])
 
 
 def _printable(text: str) -> str:

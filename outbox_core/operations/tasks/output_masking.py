@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import encodable, task_key
 from outbox_core.common.redaction import redact, redact_value, without_values
-from outbox_core.operations.tasks.lookup import with_all_steps
+from outbox_core.operations.tasks.latest_steps import secrets_of
 from outbox_core.operations.tasks.split_secrets import MaskedText
-from outbox_core.tasks.display import hidden_in_task, hides_arguments, json_text
+from outbox_core.tasks.display import hides_arguments, json_text
 
 if TYPE_CHECKING:
     from outbox_core.store import Store
@@ -90,7 +90,7 @@ class OutputMask:
         if any(map(hides_arguments, tasks)):
             return None
         return sorted(
-            {secret for task in tasks for secret in hidden_in_task(with_all_steps(self._store, task))},
+            {secret for task in tasks for secret in secrets_of(self._store, task)},
             key=len,
             reverse=True,
         )

@@ -12,8 +12,9 @@ from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.operations.explain.steps import describe_steps
-from outbox_core.operations.tasks.lookup import find_task, with_all_steps
-from outbox_core.tasks.display import hidden_in, hidden_in_task, hides_arguments, json_text, one_line
+from outbox_core.operations.tasks.latest_steps import secrets_of
+from outbox_core.operations.tasks.lookup import find_task
+from outbox_core.tasks.display import hidden_in, hides_arguments, json_text, one_line
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
@@ -91,14 +92,14 @@ def progress_of(store: Store, effects: Sequence[StoredEffect]) -> dict[str, str]
     values = store.results.values([_key(effect) for effect in running]) if running else {}
     lines = {one.effect_id: _reported(one, values.get(_key(one))) or _last_step(one) for one in running}
     with_own = [one for one in effects if one.progress is not None and not hides_arguments(one)]
-    lines |= {one.effect_id: _own(with_all_steps(store, one)) for one in with_own}
+    lines |= {one.effect_id: _own(one, secrets_of(store, one)) for one in with_own}
     return {effect_id: line for effect_id, line in lines.items() if line}
 
 
-def _own(effect: StoredEffect) -> str:
+def _own(effect: StoredEffect, secrets: Sequence[str]) -> str:
     value = effect.progress
     text = value if isinstance(value, str) else _as_text(redact_value(value))
-    return one_line(redact_text(text, hidden_in_task(effect)))
+    return one_line(redact_text(text, secrets))
 
 
 def _as_text(value: object) -> str:

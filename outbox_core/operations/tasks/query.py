@@ -38,6 +38,7 @@ from outbox_core.operations.tasks.changes import (
     states_for,
 )
 from outbox_core.operations.tasks.data import DataChanger, require_queue
+from outbox_core.operations.tasks.ending_waits import WaitEnder
 from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
 from outbox_core.operations.tasks.lookup import with_all_steps
 from outbox_core.operations.tasks.matches import with_arguments
@@ -48,6 +49,7 @@ from outbox_core.operations.tasks.reading import MILLISECOND, SEARCHED_ROWS, Tas
 from outbox_core.operations.tasks.selecting import (
     changed_meanwhile,
     has_selection,
+    pages_to_end_waits,
     scan_for,
     selected_among,
     unfinished_pages,
@@ -171,7 +173,7 @@ class TaskQuery:
         scan = with_rarest_tag_first(self._store.search, replace(self._scan, now=now, subscribed=self._subscribed()))
         return replace(scan, started=started_among(self._store.search, scan, is_page=is_page))
 
-    def change(  # noqa: PLR0911, PLR0913, PLR0915 - one return for each kind of action; as DeadLetters.replay
+    def change(  # noqa: C901, PLR0911, PLR0913, PLR0915 - one return for each kind of action; as DeadLetters.replay
         self,
         action: str,
         *,
@@ -210,6 +212,9 @@ class TaskQuery:
 
         "run" also replays suspended tasks, if they were selected by id, state or step. Their waits do not end.
         With `accept_changes`, it drops the open wait of every unfinished task, which may then take another path.
+
+        "end-wait" ends a sleep now, or lets a wait for a signal time out now. It needs ids or a `step`, and leaves
+        alone a wait that began after `as_of`.
 
         "again" runs succeeded tasks again as new calls. It makes one call for each task and `why`, so repeating it
         continues an interrupted change. For a single task, you can choose the call's `new_id` instead.
@@ -250,6 +255,10 @@ class TaskQuery:
             eraser.leftovers.notes += unstored_members(self._reader, scan, until).warnings
             return self._erase(eraser, scan, until, limiter, progress)
         size = min(_CHANGED_ROWS, rate)
+        if wanted is TaskAction.END_WAIT:
+            ender = WaitEnder(self._store, runtime, request, until, dry_run)
+            waits = pages_to_end_waits(self._reader, scan, until, size)
+            return sum(map(ender.change, waits), report) if dry_run else _apply(ender, waits, limiter, report, progress)
         if accept_changes:
             selected = unfinished_pages(self._reader, replace(scan, delayed=True, or_open_waits=True), until, size)
             if dry_run:
@@ -461,7 +470,7 @@ def _with_restart(
 
 
 def _apply(
-    changer: TaskChanger | DataChanger | Repeater | Accepter | Signaller | TaskEraser,
+    changer: TaskChanger | DataChanger | Repeater | Accepter | Signaller | TaskEraser | WaitEnder,
     pages: Iterator[Sequence[StoredEffect]],
     limiter: RateLimiter,
     report: SettleReport,

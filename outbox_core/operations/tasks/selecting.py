@@ -92,6 +92,21 @@ def unfinished_pages(
         yield new
 
 
+def pages_to_end_waits(
+    reader: TaskReader, scan: TaskScan, as_of: datetime, size: int
+) -> Iterator[Sequence[StoredEffect]]:
+    """Return the tasks with the given ids in any state, so that each gets a reason, or else those that wait in a step.
+
+    Any other filter is refused, because a repeated command would end the next wait of each task too.
+    """
+    if reader.ids:
+        return reader.pages(scan, size)
+    if scan.step is None:
+        raise InvalidInputError("end-wait needs task ids, or the name of the wait as --step or step=")
+    states = tuple(state for state in states_for(TaskAction.END_WAIT, discard=False) if state in scan.states)
+    return unfinished_pages(reader, replace(scan, states=states, kinds=(TASK,)), as_of, size)
+
+
 def changed_meanwhile(
     reader: TaskReader, action: TaskAction, scan: TaskScan, size: int
 ) -> Iterator[Sequence[StoredEffect]]:

@@ -20,6 +20,7 @@ from tests.simulation.crash.step_plays import OF_STEPS
 from tests.simulation.crash.task_plays import OF_TASKS
 from tests.simulation.crash.undo_plays import OF_UNDOS
 from tests.simulation.crash.unique_plays import OF_UNIQUE
+from tests.simulation.crash.wait_plays import OF_WAITS
 from tests.simulation.crash.webhook_plays import OF_WEBHOOKS
 
 PLAYS = (
@@ -42,4 +43,5 @@ PLAYS = (
     *OF_UNDOS,
     *OF_LIMITS,
     *OF_PAGES,
+    *OF_WAITS,
 )

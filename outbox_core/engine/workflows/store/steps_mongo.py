@@ -7,6 +7,7 @@ Its write instead requires the task's `received` count to be unchanged since the
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +19,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.model import states
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.stored_entries import ReplacedCall
 from outbox_core.engine.model.stored_values import StoredValue
 from outbox_core.engine.mongo.client import LINEARIZABLE
 from outbox_core.engine.mongo.decoding import why_invalid, with_chunks
@@ -59,6 +61,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import SentRecord, Signal, StoredStep
 
 INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "revoked", "undone_by", *RECEIPT_FIELDS)
+
+_KEPT_REPLACED_CALLS = 10
+"""Each step rewrites its task's document, so the list of the calls that it has replaced must stay short."""
 
 
 class StepWrites(EffectCollections):
@@ -222,7 +227,12 @@ class StepWrites(EffectCollections):
         """Return the document that takes over a replaced task's id."""
         fields, steps = continuing_fields(replaced)
         self._store_receipts(replaced["tenant_id"], replaced["_id"], steps, transaction)
-        return {**successor, **fields}
+        old = StoredEffect(replaced)
+        earlier = old.replaced_calls[: _KEPT_REPLACED_CALLS - 1]
+        number = earlier[0].number + 1 if earlier else 1
+        called_at = old.first_created_at or old.created_at
+        call = ReplacedCall(number, old.name, called_at, old.updated_at, len(old.steps) + old.moved_steps)
+        return {**successor, **fields, "replaced_calls": list(map(asdict, (call, *earlier)))}
 
     def _store_receipts(
         self, tenant_id: str, effect_id: str, steps: Iterable[StoredStep], transaction: Transaction | None

@@ -12,6 +12,7 @@ from outbox_core.admin.dead_letters import (
     AUDIT_REMATCHED,
     AUDIT_REPLAYED,
     AUDIT_TERMINATED,
+    AUDIT_WAIT_ENDED,
     MAX_DETAIL_CHARS,
     REPAIRED,
     repaired_detail,
@@ -40,6 +41,7 @@ from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, effect_document
 from outbox_core.engine.store.relatives import stop_marks
 from outbox_core.engine.store.transitions_codec import NOW, despite_update, edge_filter, edge_update, revoke_update
+from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import FailedSteps
 from outbox_core.engine.workflows.store.paths_codec import WITH_OPEN_WAIT
 from outbox_core.engine.workflows.store.steps_codec import CONTINUED
@@ -55,6 +57,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import NewEffect
     from outbox_core.engine.model.states import Edge
+    from outbox_core.engine.model.stored import StoredEffect
 
 NO_DEAD_EVENTS = {"kind": {"$ne": DEAD_EVENT}}
 DEAD_EVENTS = {"kind": DEAD_EVENT}
@@ -73,6 +76,8 @@ class AuditedChange:
     outcome: str = ""
     only: Mapping[str, Any] = field(default_factory=dict)
     extra_detail: Mapping[str, str | int] = field(default_factory=dict)
+    fields: Mapping[str, Any] = field(default_factory=dict)
+    """Expressions that are written in addition to the edge's, or in their place."""
 
     def transition_values(self) -> TransitionValues:
         """Return the values to write to each effect."""
@@ -176,6 +181,21 @@ class Changes(EffectCollections):
             change = replace(change, edge=_RUN_UNLESS_CLAIMED, only={"$or": WITH_OPEN_WAIT})
         return self._audited(transaction, effect_ids, change)
 
+    def end_wait(self, transaction: Transaction, task: StoredEffect, position: str, request: OperatorRequest) -> bool:
+        # Only a run can bring a task to another wait, and each run has a new claim.
+        only = {"claim_id": task.claim_id, "waits_for": task.waits_for}
+        times = {name: {"$min": [f"${name}", NOW]} for name in ("not_before", f"steps.{position}.until")}
+        step = task.steps[position]
+        change = AuditedChange(
+            _RUN_UNLESS_CLAIMED,
+            AUDIT_WAIT_ENDED,
+            request,
+            only=only,
+            extra_detail={"step": step_label(step.name, step.number)[:MAX_DETAIL_CHARS]},
+            fields={**times, "state": "$state"},
+        )
+        return bool(self._audited(transaction, [task.effect_id], change))
+
     def terminate(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         is_new = {"$not": [{"$eq": ["$terminated_claim", "$claim_id"]}]}
         only = {"kind": TASK, "$expr": is_new if request.at_deadline else {"$or": [is_new, f"${OVERDUE}"]}}
@@ -225,6 +245,7 @@ class Changes(EffectCollections):
             return already_settled
         query = {**edge_filter(change.edge, self._tenant, ids_of(effects)), **change.only}
         update = edge_update(change.edge, change.transition_values())
+        update[0]["$set"] |= change.fields
         how = change.request
         update += stop_marks(terminate=how.terminate, without_undo=how.without_undo, at_deadline=how.at_deadline)
         with translated():

@@ -44,6 +44,7 @@ _DATA = (
     "traceback",
     "log",
     "history",
+    "replaced_calls",
     "waits_for",
     "error_step",
     "done_after",
