@@ -277,7 +277,7 @@ def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
     if found.steps:
         yield f"finished steps ({count}):"
     if count > shown:
-        whole = "`outbox explain task ID --json`" if found.earlier_steps else "--json"
+        whole = "`outbox effects show ID --json`" if found.earlier_steps else "--json"
         yield f"  {count - shown} earlier ones; {whole} shows all"
     for step in found.steps[-shown:]:
         result = step.failure or " ".join(filter(None, (step.note, step.value)))

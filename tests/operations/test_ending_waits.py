@@ -80,6 +80,7 @@ def test_an_earlier_signal_wins_and_a_later_one_is_left_for_the_next_wait(timed,
     early = start(timed, two_waits)
     late = timed.app.tasks["flow"].delay()
     timed.work()
+    kit.advance(timedelta(seconds=1))
     timed.app.outbox.signal(early.id, "go", "early")
     assert timed.app.outbox.find_tasks(step="next").change("end-wait", **OPERATOR).settled == 2
     kit.advance(timedelta(seconds=1))
@@ -150,6 +151,7 @@ def test_other_tasks_and_filters_are_refused_with_a_reason(timed, echo):
         timed.app.outbox.find_tasks(name="flow").change("end-wait", **OPERATOR)
 
 
+@pytest.mark.long
 def test_flower_ends_only_the_wait_that_its_form_has_shown(app, timed, kit):
     result = start(timed, two_waits)
     with serving(app, **BASIC) as client:

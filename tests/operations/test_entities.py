@@ -20,6 +20,7 @@ def restarting(self):
         raise self.replace(self.s())
 
 
+@pytest.mark.long
 def test_the_last_ten_replaced_calls_are_listed_until_an_erasure(flows, cli):
     result = start(flows, restarting)
     assert "replaced_calls" not in flows.row(result)
@@ -37,6 +38,7 @@ def test_the_last_ten_replaced_calls_are_listed_until_an_erasure(flows, cli):
     assert "replaced_calls" not in flows.row(result)
 
 
+@pytest.mark.long
 def test_flower_has_a_form_for_each_signal_and_the_times_of_replaced_calls(app, timed, kit):
     result = start(timed, restarting)
     url = f"/outbox/task?id={result.id}"
@@ -80,6 +82,7 @@ def test_received_signals_replies_and_starts_are_shown_without_secrets(timed, cl
     assert HUSH not in text + cli("effects", "show", "--tenant", "default", timed.effect_id(result.id))
 
 
+@pytest.mark.long
 def test_only_the_latest_steps_are_shown_and_an_earlier_secret_stays_hidden(app, timed, cli, monkeypatch):
     monkeypatch.setattr(latest_steps, "SHOWN_STEPS", 30)
 
@@ -97,7 +100,7 @@ def test_only_the_latest_steps_are_shown_and_an_earlier_secret_stays_hidden(app,
     assert (explanation.earlier_steps, len(explanation.steps), explanation.steps[0].label) == (92, 30, "read #46")
     text = cli("tasks", "show", result.id)
     assert ["finished steps (122)" in text, "102 earlier ones" in text, HUSH in text] == [True, True, False]
-    assert len(cli("explain", "--tenant", "default", "task", result.id, "--json")["steps"]) == 122
+    assert len(cli("effects", "show", result.id, "--json")["effect"]["steps"]) == 122
     with serving(app, **BASIC) as client:
         rows = tree(client, f"/outbox/task?id={result.id}&steps=all")
         assert HUSH not in loaded(client, f"/outbox/task?id={result.id}")
