@@ -50,8 +50,8 @@ _HELP = {
     "Suspended tasks are included by id, --state suspended, --step or --accept-changes. They run their code again, and "
     "their waits do not end. With --accept-changes, a task whose code still reaches its wait is suspended again, and "
     "keeps its signals.",
-    TaskAction.END_WAIT: "End a sleep, or time out a wait for a signal.\n\nThis also applies to a wait without a "
-    "timeout: wait_for raises StepTimeoutError, and receive returns None. A signal that has already arrived is still "
+    TaskAction.END_WAIT: "End a sleep, or time out a wait for a signal.\n\nA wait_for raises StepTimeoutError, even "
+    "if it has no timeout. A receive must have one, and returns None. A signal that has already arrived is still "
     "taken, and pauses and limits still apply. A filter must include --step, so --all is refused.",
     TaskAction.CANCEL: "Cancel tasks that are not running.\n\nTheir results become REVOKED, and the rest of their "
     "chains never run. Failed tasks without undos are cancelled only by id or with --state failed.",

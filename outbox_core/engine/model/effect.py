@@ -632,6 +632,7 @@ class StoredCall:
     """When it is terminated."""
     has_followers: bool = False
     """See `StoredEffect.has_followers`."""
+    unique_key: str = ""
     lasting_permit: LastingPermit | None = None
     held_keys: tuple[str, ...] = ()
     """If it `is_named`, the ordering keys and lasting limits of the tasks that wait for it."""

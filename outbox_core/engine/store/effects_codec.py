@@ -126,6 +126,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
         call = StoredCall(
             message, retries, revoked, members, workflow, place, debounce_key, continues, origin, None, in_transaction
         )
+        if "unique_key" in document:
+            call = replace(call, unique_key=StoredEffect(document).unique_key)
         if NAMED in document:
             stored = StoredEffect(document)
             call = replace(call, is_named=True, lacks_keys=stored.lacks_keys, held_keys=stored.named.held_keys)

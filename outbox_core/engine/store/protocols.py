@@ -434,8 +434,8 @@ class EffectStore(EffectWriter, Protocol):
     def overtaken(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> Sequence[StoredEffect]:
         """Return the given calls by name that a later call with the same ordering or debounce key has overtaken."""
 
-    def count_in_key(self, key: str) -> int:
-        """Count the effects that hold an ordering key or wait for it, up to about MAX_SIGNALS."""
+    def count_in_key(self, *keys: str) -> int:
+        """Count the effects that hold these ordering keys or wait for them, up to about MAX_SIGNALS."""
 
     def check(self, effect: NewEffect) -> None:
         """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""

@@ -52,6 +52,8 @@ class WaitEnder:
         position, step = found
         if step.kind == StepKind.CALL:
             return "it waits for the tasks that it has called; let them finish, or cancel them"
+        if step.kind == StepKind.RECEIVE and step.until is None:
+            return "its `receive` has no timeout, so its code expects a signal; send one"
         if task.is_revoked:
             return "it has been cancelled, so it will not continue"
         if task.open_wait and task.open_wait.held_at:

@@ -255,9 +255,14 @@ TEXT_OF_NAMED = f'"key":["{_NAMED_MARK}"'
 """Marks the rows of calls by name. It has the form of an ordering key, so that the table's index holds it."""
 
 
+def text_of_ordering_key(name: str) -> str:
+    """Return the text that marks the rows with an ordering key."""
+    return f'"key":[{json.dumps(name)}'
+
+
 def texts_of_keys(tasks: Sequence[NewTask]) -> list[str]:
     """Return the texts that mark the rows with the ordering or unique keys of these calls."""
-    ordering = [f'"key":[{json.dumps(task.key.name)}' for task in tasks if task.key]
+    ordering = [text_of_ordering_key(task.key.name) for task in tasks if task.key]
     unique = [f'"unique":{{"key":{json.dumps(task.unique.key)}' for task in tasks if task.unique]
     return list(dict.fromkeys([*ordering, *unique]))
 

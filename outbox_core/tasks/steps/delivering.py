@@ -171,16 +171,16 @@ def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Sig
         return True
     if recipient is not None and recipient.is_closed:  # The delivery fails, so that an operator sees the signal.
         raise CallEndedError(f"task {task_id} closed its inbox before the signal {signal.name!r} was committed")
-    if recipient is None or not recipient.open:
+    if recipient is None:
         return False
     _require_room(recipient, signal)
-    _write(store, recipient, signal)
-    return True
+    _write(store, recipient, signal)  # A task that has ended shows it as unread.
+    return recipient.open
 
 
-def undelivered_signals(store: TenantStore, task_id: str) -> int:
-    """Count the committed signals that are not in the task's effect yet."""
-    return store.effects.count_in_key(_delivery_key(task_id).name)
+def undelivered_signals(store: TenantStore, task_id: str, *other_keys: str) -> int:
+    """Count the committed signals that are not in the task's effect yet, with those under other ordering keys."""
+    return store.effects.count_in_key(_delivery_key(task_id).name, *other_keys)
 
 
 def find_recipient(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:

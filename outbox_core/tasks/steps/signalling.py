@@ -31,6 +31,7 @@ from outbox_core.tasks.sql.rows import (
     SqlSignal,
     encode_calls,
     encode_signal,
+    text_of_ordering_key,
     text_of_signals,
     texts_about,
     texts_of_keys,
@@ -170,9 +171,9 @@ class SignalMethods(OutboxBase):
                 advice = "signal it in the same transaction, or later"
                 raise EffectNotFoundError(f"task {sent.task_id} is {unstored.waits}; {advice}")
 
-    def _has_unrelayed_signal(self, task_id: str) -> bool:
+    def _has_unrelayed_signal(self, task_id: str, *ordering_keys: str) -> bool:
         """Return whether a signal for a task may wait for the relay. For a role that may not ask, none does."""
-        waits = self._rows_wait([text_of_signals(task_id)])
+        waits = self._rows_wait([text_of_signals(task_id), *map(text_of_ordering_key, ordering_keys)])
         if waits is not None:
             return waits
         if isinstance(self._waiting_rows.error, AccessDeniedError):

@@ -15,6 +15,7 @@ from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import StepTimeoutError
 from outbox_core.tasks.steps.delivering import undelivered_signals
 from outbox_core.tasks.steps.eager import EagerLog
+from outbox_core.tasks.steps.entities import entity_key
 from outbox_core.tasks.steps.received import Signal
 
 if TYPE_CHECKING:
@@ -119,9 +120,10 @@ def _may_have_unseen_signal(log: StepLog) -> bool:
     """Look for a signal that may have been in time, in the order in which one passes through these places."""
     store = log.run.store
     task_id = log.run.effect.task_id
-    if log.task.app.outbox._has_unrelayed_signal(task_id):  # noqa: SLF001 - not for applications
+    of_entity = [entity_key(key).name] if (key := log.run.call.unique_key) else []
+    if log.task.app.outbox._has_unrelayed_signal(task_id, *of_entity):  # noqa: SLF001 - not for applications
         return True
-    if log.writer.patiently(lambda: undelivered_signals(store, task_id)):
+    if log.writer.patiently(lambda: undelivered_signals(store, task_id, *of_entity)):
         return True
     current = log.writer.patiently(lambda: store.effects.recipient(task_id))
     return current is not None and current.received != log.table.workflow.received

@@ -64,6 +64,7 @@ READS = frozenset(
         "effects.caller",
         "effects.chord_head",
         "effects.newer_call",
+        "effects.unique_task",
         "effects.relatives",
         "effects.chunks",
         "effects.unread_signals",

@@ -384,6 +384,7 @@ ATTACKS: dict[str, Attack] = {
     "effects.end_replaced": (lambda acme, _: acme.effects.end_replaced(["t"]), []),
     "effects.chord_head": (lambda acme, _: acme.effects.chord_head("theirs"), None),
     "effects.merge_at_once": (lambda acme, _: acme.effects.merge_at_once(replace(_TASK, unique=Unique(key="k"))), None),
+    "effects.unique_task": (lambda acme, _: acme.effects.unique_task("k"), None),
     "effects.newer_call": (lambda acme, _: acme.effects.newer_call("t", "k"), None),
     "effects.without_keys": (lambda acme, _: acme.effects.without_keys(["task", "bot"], (), ()), []),
     "effects.give_keys": (lambda acme, _: acme.effects.give_keys(_OTHERS_CALL, ()), None),

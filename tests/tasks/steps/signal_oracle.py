@@ -128,10 +128,8 @@ class History:
             if signal in read or signal not in self.first_sent or end["unread"].count(signal) > 1:
                 yield f"{signal} is shown as unread, although it was read, refused or shown already"
         lost = [signal for signal in self.accepted if signal not in read | shown]
-        # The delivery of a signal can come after the call's end, and then only logs it.
-        logged = sum("before its signal" in warning for warning in end["warnings"])
-        if len(lost) > logged:
-            yield f"of {lost}, only {logged} were logged"
+        if lost:
+            yield f"{lost} were neither read nor shown"
         for signal in end["undelivered"]:
             entry = self.accepted.get(signal)
             if entry and entry["how"] != "commit" and self.is_new(entry):

@@ -113,6 +113,18 @@ def test_signals_of_a_transaction_count_after_its_commit_and_keep_their_order(ca
     assert carts.work() == [["tea", "jam", "rye"]]
 
 
+def test_a_committed_signal_holds_back_a_timeout(timed, kit):
+    def renewal(task):
+        return getattr(task.step.receive("next", "cancel", timeout=0), "name", "charged")
+
+    task = timed.flow(renewal, unique_key="ann", unique_until="finished")
+    outbox = timed.app.outbox
+    result = task.delay()
+    run_in_transaction(outbox.tenant("default"), outbox.runtime, lambda _: outbox.signal(task.s(), "cancel"))
+    kit.run_to_the_end()
+    assert timed.result(result) == "cancel"
+
+
 def test_operators_do_not_see_the_value_of_a_waiting_signal(carts, cli):
     carts.add_in_transaction("hunter2")
     (waiting,) = carts.outbox.find_tasks(name="outbox.signal_entity")

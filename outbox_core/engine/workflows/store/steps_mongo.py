@@ -164,7 +164,8 @@ class StepWrites(EffectCollections):
 
     def deliver(self, recipient: Recipient, signal: Signal) -> bool:
         query = {**self._task(recipient.task_id), "received": recipient.received or None}
-        query["$or"] = [{"state": {"$ne": State.DONE.value}}, CONTINUED]
+        if recipient.open:
+            query["$or"] = [{"state": {"$ne": State.DONE.value}}, CONTINUED]
         return self._update(query, delivery_update(recipient.queue, recipient.received, recipient.position, signal))
 
     def caller(self, task_id: str) -> Caller | None:
@@ -213,12 +214,12 @@ class StepWrites(EffectCollections):
                 unread[task["_id"]] = [signal.name for signal in workflow.unread_signals()]
         return {effect_id: names for effect_id, names in unread.items() if names}
 
-    def count_in_key(self, key: str) -> int:
-        own = {"tenant_id": self._tenant, "ordering_key": key}
+    def count_in_key(self, *keys: str) -> int:
+        own = {"tenant_id": self._tenant, "ordering_key": {"$in": list(keys)}}
         find = partial(self._find, EFFECTS, fields=["_id"], latest=True)
         # Blocked effects are read first, so one that gets the key between the two reads is not missed.
         blocked = find({**own, "state": State.BLOCKED.value}, hint="ordered", limit=MAX_SIGNALS)
-        holders = find({**own, "key_held": True}, hint="key_held", limit=1)
+        holders = find({**own, "key_held": True}, hint="key_held", limit=len(keys))
         return len({effect["_id"] for effect in (*blocked, *holders)})
 
     def _continued(
