@@ -209,7 +209,7 @@ class PageSettler:
             restarted = [task for task in before.values() if task.effect_id in settled and task.state == State.FAILED]
             for task in restarted:
                 signals = self._forgotten_signals(with_paged_steps(self._store, task))
-                effects.give_back_signals(transaction, task.task_id, signals, reply_steps(task.document))
+                effects.give_back_signals(transaction, task.task_id, signals, reply_steps(task))
             permits = self._cancel_children(restarted, request.step_positions, transaction)
             if task_ids := [letter.event_id for letter in tasks if letter.letter_id in settled]:
                 self._tell_chords(effects.relatives(task_ids, transaction), transaction)

@@ -474,7 +474,7 @@ def _deliver(self: _OwnTask, task_id: str, signal_id: str, name: str, value: str
     if is_delivered:
         run.announce(str(run.effect.queue))
     else:
-        _logger.warning("task %s finished before its signal %r was delivered", task_id, signal.name)
+        _logger.warning("task %s does not exist, so its signal %r was dropped", task_id, signal.name)
 
 
 def _signal_entity(self: _OwnTask, _task_name: str, signal_id: str, name: str, hidden: list[Any]) -> None:

@@ -182,20 +182,25 @@ def approval(code):
             assert warehouse.lines == ["charged 17", "shipped 17", "charged 18"]
 
 
-@scenario("docs/how-to/steps.md", "wallet")
-def wallet(code):
-    run_with_app(code)
+@scenario("docs/how-to/entities.md", "subscription")
+def subscription(code):
+    charges = {}
+    run_with_app(code, charge=lambda _customer_id, plan, key: charges.setdefault(key, plan))
+    ann = shop.subscription.s("ann")
     for test in rounds():
         with test:
-            result = shop.wallet.delay()
+            charges.clear()
             replies = []
-            for name, amount in [("deposit", 5), ("withdraw", 9), ("withdraw", 2)]:
+            for plan in ("basic", "gold", "pro"):
                 try:
-                    replies.append(shop.outbox.ask(result.id, name, amount))
+                    replies.append(shop.outbox.ask(ann, "choose", plan)[:10])
                 except AskRefusedError as error:
                     replies.append(str(error))
-            test.run_for("31d")
-            assert (replies, result.successful()) == ([5, "the balance is too low", 3], True)
+            test.run_for("50d")
+            shop.outbox.signal(ann, "cancel")
+            test.run_to_the_end()
+            assert replies == ["2030-01-15", "there is no such plan", "2030-01-15"]
+            assert list(charges.values()) == ["pro", "pro"]
 
 
 @scenario("docs/how-to/steps.md", "quote")
@@ -242,18 +247,6 @@ def polling(code):
                 result = shop.chase.delay(17)
                 test.run_to_the_end(within="8d")
                 assert (result.get(), is_paid.call_count) == (outcome, len(answers))
-
-
-@scenario("docs/how-to/workflow-rules.md", "sync")
-def restarting(code):
-    import_changes = mock.Mock(side_effect=lambda cursor: cursor + 1)
-    run_with_app(code, import_changes=import_changes)
-    for test in rounds():
-        with test:
-            import_changes.reset_mock()
-            shop.sync.delay(0)
-            test.run_for("150m")
-            assert import_changes.mock_calls == [mock.call(0), mock.call(1), mock.call(2)]
 
 
 @scenario("docs/how-to/steps.md", "review")

@@ -32,7 +32,7 @@ def timing_out(self):
 
 
 def two_waits(self):
-    return [signal and signal.value for signal in (self.step.receive("next", "go") for _ in range(2))]
+    return [signal and signal.value for signal in (self.step.receive("next", "go", "30d") for _ in range(2))]
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,6 @@ def two_waits(self):
     [
         (lambda self: self.step.sleep("go", "30d"), None),
         (timing_out, "timed out"),
-        (lambda self: self.step.receive("go", ["a", "b"]), None),
         (lambda self: self.step.receive("go", "a", timeout="30d"), None),
     ],
 )
@@ -119,7 +118,7 @@ def test_the_write_leaves_alone_a_task_that_has_run_since_it_was_read(flows, mon
 
     monkeypatch.setattr(WaitEnder, "change", after_a_run)
     assert "may be in another wait" in "".join(end_wait(flows, result).failures.values())
-    assert [step.get("until") for step in flows.row(result)["steps"].values()] == [None, None]
+    assert {step["until"] - step["began"] for step in flows.row(result)["steps"].values()} == {timedelta(days=30)}
     assert flows.app.outbox.task(result.id).explanation.asked == ()
 
 
@@ -140,6 +139,10 @@ def test_other_tasks_and_filters_are_refused_with_a_reason(timed, echo):
     code = [lambda step: step.call("child", echo.s().set(countdown=60))]
     result = start(timed, lambda self: code[0](self.step))
     assert "the tasks that it has called" in refusal(timed, result)
+    code[0] = lambda step: step.receive("next", "go")
+    result = timed.app.tasks["flow"].delay()
+    timed.work()
+    assert "expects a signal" in refusal(timed, result)
     code[0] = lambda step: step.sleep("nap", 60)
     result = timed.app.tasks["flow"].delay()
     timed.work()

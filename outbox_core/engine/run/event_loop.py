@@ -52,9 +52,11 @@ class _OwnExecutor(Executor):
         return future
 
 
-def _run_in_executor(original: Callable[..., _T], executor: Executor | None, func: object, *args: object) -> _T:
+def _run_in_executor(
+    original: Callable[..., _T], default: Executor | None, executor: Executor | None, func: object, *args: object
+) -> _T:
     if current_branches.get() is not None:
-        executor = loop_threads.get() if executor is None else _OwnExecutor(executor)
+        executor = default if executor is None else _OwnExecutor(executor)
     return original(executor, func, *args)
 
 
@@ -136,12 +138,15 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
             return
 
 
-def _prepare(loop: asyncio.AbstractEventLoop) -> ExitStack:
-    """Make a loop record each run's branches, and keep real time under freezegun. Closing the result undoes that."""
+def _prepare(loop: asyncio.AbstractEventLoop, executor: Executor | None = None) -> ExitStack:
+    """Make a loop record each run's branches, and keep real time under freezegun. Closing the result undoes that.
+
+    Runs use `executor`, if it is given, in place of the loop's default one.
+    """
     undo = ExitStack()
     undo.callback(loop.set_task_factory, loop.get_task_factory())
     loop.set_task_factory(partial(_create_task, loop.get_task_factory()))
-    methods = {"run_in_executor": partial(_run_in_executor, loop.run_in_executor), "time": real_monotonic}
+    methods = {"run_in_executor": partial(_run_in_executor, loop.run_in_executor, executor), "time": real_monotonic}
     undo.callback(vars(loop).update, {name: vars(loop)[name] for name in methods if name in vars(loop)})
     for name, method in methods.items():
         vars(loop)[name] = method
@@ -175,7 +180,7 @@ def task_loop() -> asyncio.AbstractEventLoop:
 def tasks_on_running_loop() -> Iterator[None]:
     """Make the running loop that of the process's tasks during the block. The test kit does this."""
     loop = asyncio.get_running_loop()
-    with _prepare(loop) as undo:
+    with _prepare(loop, loop_threads.get()) as undo:
         undo.callback(_loop.swap, _loop.swap(loop))
         yield
 

@@ -90,7 +90,7 @@ _NEWER_FLAGS = {"outbox_core.engine.limits.quotas": ("per_key", "until")}
 """They also depend on its attributes. Earlier releases lacked these, so each counts only if it is set."""
 
 _DERIVED = {
-    "outbox_core.engine.model.effect": ("has_followers", "lasting_permit", "held_keys"),
+    "outbox_core.engine.model.effect": ("has_followers", "lasting_permit", "held_keys", "unique_key"),
     "outbox_core.engine.pauses.scopes": ("is_automatic",),
 }
 """Release 0.7.0 lacked these attributes, and they are set on stored objects too, so they never count."""

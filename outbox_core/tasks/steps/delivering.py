@@ -6,6 +6,7 @@ the grouped writes of workers, for as long as the caller pleases. So a call of `
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import Recipient
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
+
+_logger = logging.getLogger("outbox.run")
 
 
 class CancelledRecipientError(CallEndedError):
@@ -164,7 +167,7 @@ def _check_duplicate(
 
 
 def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Signal) -> bool:
-    """Store a signal whose transaction has committed. Returns False if the task is done. Safe to repeat."""
+    """Store a signal whose transaction has committed. Returns False if there is no task. Safe to repeat."""
     recipient = store.effects.recipient(task_id, signal_id=signal.signal_id)
     if recipient is not None and recipient.has_signal:
         _check_duplicate(checks, signal, *_received(store, recipient, signal), is_late=True)
@@ -175,7 +178,9 @@ def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Sig
         return False
     _require_room(recipient, signal)
     _write(store, recipient, signal)  # A task that has ended shows it as unread.
-    return recipient.open
+    if not recipient.open:
+        _logger.warning("task %s finished before its signal %r was delivered", task_id, signal.name)
+    return True
 
 
 def undelivered_signals(store: TenantStore, task_id: str, *other_keys: str) -> int:

@@ -123,6 +123,39 @@ def _remembers(*ran, **counts):
     return check
 
 
+@app.task(bind=True, shared=False, unique_key="one", unique_until="finished")
+def entity(self):
+    """It ends as soon as it has nothing to read, so that a repeated signal may find no call, or a later one."""
+    while signal := self.step.receive("next", "item", timeout=0, close=True):
+        _note("handled", (signal.value, self.request.id))
+
+
+def _signal_entity(scene, actor):
+    with assigned(_actor, actor):
+        for value in ("one", "two"):
+            app.outbox.signal(entity.s(), "item", value, signal_id=value, tenant=scene.tenant)
+            _run(scene, actor)
+
+
+def _signal_entity_in_transaction(scene):
+    actor = scene.actor("earlier")
+
+    def send(_transaction):
+        for value in ("one", "two"):
+            app.outbox.signal(entity.s(), "item", value, tenant=scene.tenant)
+
+    with assigned(_actor, actor):
+        run_in_transaction(actor.store, actor.runtime, send)
+
+
+def _each_is_handled_by_one_call(scene):
+    handled = list(dict.fromkeys(_noted(scene, "handled")))
+    if [value for value, _task_id in handled] != ["one", "two"]:
+        yield f"the signals were handled as {handled}"
+    if unfinished := [row["event_id"] for row in scene.raw("trigger_effects") if row.get("outcome") != "delivered"]:
+        yield f"these tasks were not delivered: {unfinished}"
+
+
 _BOTH = _remembers()
 OF_SIGNALS = (
     _play("receive and reply", _stored(answers, _run), _BOTH, _then(_signal, _run), **_SENT),
@@ -150,6 +183,15 @@ OF_SIGNALS = (
         _stored(answers_and_is_replaced, _signal),
         _remembers("x", children=1),
         promise="T13",
+    ),
+    _play("signal to an entity", lambda _: None, _each_is_handled_by_one_call, _signal_entity, **_SENT),
+    _play(
+        "delivery to an entity",
+        _signal_entity_in_transaction,
+        _each_is_handled_by_one_call,
+        _rounds(4),
+        "T13",
+        recover=_unblock,
     ),
     _play("call without waiting", _stored(starts_a_child), _finishes("x", children=1)),
 )

@@ -10,8 +10,8 @@ from tests.simulation.crash.step_plays import _SENT, _finishes, _note, _play, _r
 
 
 @_task
-def waits_without_timeout(self):
-    _note("saw", ("signal", self.step.receive("next", "item")))
+def waits_for_years(self):
+    _note("saw", ("signal", self.step.receive("next", "item", timeout="3650d")))
 
 
 def _end_wait(scene, actor):
@@ -30,5 +30,5 @@ def _ended_and_audited(scene):
 
 
 OF_WAITS = (
-    _play("end of a wait", _stored(waits_without_timeout, _run), _ended_and_audited, _then(_end_wait, _run), **_SENT),
+    _play("end of a wait", _stored(waits_for_years, _run), _ended_and_audited, _then(_end_wait, _run), **_SENT),
 )

@@ -214,6 +214,7 @@ Attack = tuple["Callable[[TenantStore, Victim], object]", object]
 
 _TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}", due=timedelta(days=1), named=Named())
 _OTHERS_CALL = [(StoredEffect({"_id": "other|#task|t", "named_position": 1}), CallKeys(OrderingKey("held")))]
+_OTHERS_WAIT = StoredEffect({"_id": "other|#task|t", "steps": {"0": {"name": "nap", "kind": "sleep"}}})
 _STAGED_EVENT = replace(_TASK, task_id="staged-event", key=EVENTS_KEY)
 _STAGED_CALL = replace(_TASK, task_id="staged-call", unique=Unique(key="k", is_staged=True))
 _UNDO = StoredEffect({"_id": "other|#task|undo", "tenant_id": "other", **Place("task", "task").fields()})
@@ -414,6 +415,10 @@ ATTACKS: dict[str, Attack] = {
             acme, lambda t: acme.audit.note("effect:signalled", "other|#task|t", said(), t)
         ),
         None,
+    ),
+    "effects.end_wait": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.end_wait(t, _OTHERS_WAIT, "0", said())),
+        False,
     ),
     "effects.terminate": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.terminate(t, "other|#task|t", said())),

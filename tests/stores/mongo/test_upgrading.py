@@ -65,6 +65,7 @@ def test_workers_wait_for_every_unique_index():
     assert background_steps() == {
         "activity",
         "causes",
+        "entities",
         "retention",
         "bots",
         "matches",

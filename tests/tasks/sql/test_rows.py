@@ -47,6 +47,7 @@ FULL = replace(
 )
 ONLY_IN_MONGODB = {"is_staged", "expected", "calls_seen"}
 NOT_CARRIED = {
+    "signal",  # It is given to a call only when that is stored in MongoDB.
     "may_exist",  # Any row may be moved twice.
     "follows",  # A follow-on is stored with an outcome, in MongoDB.
     "lasting_permit",  # Only a follow-on has this.

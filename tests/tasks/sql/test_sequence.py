@@ -13,6 +13,7 @@ from outbox_core.tasks.sql.rows import texts_about
 from tests.acceptance.stack import refusing_port
 from tests.harness.workers import report
 from tests.tasks.flows import Flows
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("T15")
 
@@ -144,3 +145,19 @@ def test_a_lookup_reads_only_its_own_rows(flows, connection, admin):
         asked = [("t299", None), ("t299", "default"), ("t299", "other"), ("missing", None)]
         found = [admin.execute(lookup, [texts_about(*one)]).fetchone()[0] for one in asked]
         assert (found, sum(admin.execute(read).fetchone()) - before) == ([True, True, False, False], 2)
+
+
+def test_signals_to_an_entity_follow_one_that_waits_for_the_relay_and_hold_back_its_timeout(flows, connection):
+    def cart(self):
+        while signal := self.step.receive("next", "add", timeout=0):
+            self.step.run("add", flows.do, signal.value)
+
+    task = flows.flow(cart, unique_key="ann", unique_until="finished")
+    started = task.delay()
+    with connection.transaction():
+        flows.app.outbox.signal(task.s(), "add", "tea", session=connection)
+    flows.app.outbox.signal(task.s(), "add", "jam")
+    Flows.work(flows)
+    wait_until(lambda: flows.work() or started.ready())
+    assert flows.ran("value") == ["tea", "jam"]
+    assert len(list(flows.app.outbox.find_tasks(name=task.name))) == 1

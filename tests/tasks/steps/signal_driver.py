@@ -85,7 +85,6 @@ class SignalDriver(KitDriver):
             in_steps=[step.value.strip('"') for step in explanation.steps],
             undelivered=[one for one in self.sent if any(f'"{one}"' in message for message in messages)],
             children=self.children(),
-            warnings=self.warnings(),
         )
 
     def note_wait(self):

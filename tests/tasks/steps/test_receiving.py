@@ -134,7 +134,7 @@ def test_read_signals_leave_the_document_and_their_ids_are_remembered(service):
 
 
 def test_wait_for_goes_past_the_limit_on_unread_signals(service, monkeypatch):
-    for module in ("table", "signalling"):
+    for module in ("table", "delivering"):
         monkeypatch.setattr(f"outbox_core.tasks.steps.{module}.MAX_SIGNALS", 3)
     service.start(lambda step: [step.wait_for("add") for _ in range(9)])
     send(service, range(3))

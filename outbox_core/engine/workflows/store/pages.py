@@ -16,7 +16,7 @@ from outbox_core.common.ids import join_key, split_key
 from outbox_core.common.process import PerProcess
 from outbox_core.engine.model.chunks import LARGE, Chunk
 from outbox_core.engine.workflows.steps import StoredStep
-from outbox_core.engine.workflows.store.steps_codec import MOVES_SIGNALS, step_document
+from outbox_core.engine.workflows.store.steps_codec import moves_signals, step_document
 from outbox_core.errors import DefinitiveError
 
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ def with_paged_steps(tenant: EngineTenant, task: StoredEffect) -> StoredEffect:
 
 def lost_signal_pages(task: StoredEffect) -> list[PageRange]:
     """Return the ranges that `with_paged_steps` could not read for a task, if signals may have moved to them."""
-    steps = task.steps if task.document.get(MOVES_SIGNALS) else {}
+    steps = task.steps if moves_signals(task) else {}
     return [one for step in steps.values() for one in step.pages if str(one.last) not in steps]
 
 

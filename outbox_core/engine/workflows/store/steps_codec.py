@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from datetime import datetime
 
+    from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.workflows.pages import Ranges
     from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.steps import FailedSteps, Wait
@@ -202,10 +203,15 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
     return fields, [replace(step, taken=workflow.signal_of(step)) for step in workflow.steps.values()]
 
 
-def reply_steps(task: Mapping[str, Any]) -> list[StoredStep]:
+def moves_signals(task: StoredEffect) -> bool:
+    """Return whether a task's steps may hold signals or replies."""
+    return bool(task.document.get(MOVES_SIGNALS))
+
+
+def reply_steps(task: StoredEffect) -> list[StoredStep]:
     """Return the replies in a task's document, or none if its steps are malformed."""
     try:
-        return [step for step in (decode_workflow(task) or Workflow()).steps.values() if step.reply_to]
+        return [step for step in (decode_workflow(task.document) or Workflow()).steps.values() if step.reply_to]
     except ValueError:
         return []
 
