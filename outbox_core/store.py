@@ -533,6 +533,9 @@ class ResultStore(Protocol):
     def put(self, key: str, text: str, keep: timedelta | None, run: str = "") -> None:
         """Store a value, for ever if `keep` is None."""
 
+    def swap(self, key: str, expected: str, text: str, keep: timedelta) -> str:
+        """Store a value if it is missing or is the `expected` one, and return the value that is stored then."""
+
     def delete(self, key: str) -> None:
         """Remove a value if it exists."""
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from pymongo import ReturnDocument
+
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
@@ -82,6 +84,17 @@ class MongoResults:
         document = value_document(key, StoredValue(text, run), estimated_now(self._database), keep)
         with translated():
             self._database[RESULTS].replace_one({"_id": key}, document, upsert=True)
+
+    def swap(self, key: str, expected: str, text: str, keep: timedelta) -> str:
+        document = value_document(key, StoredValue(text, ""), estimated_now(self._database), keep)
+        fields: dict[str, Any] = {name: {"$literal": value} for name, value in document.items() if name != "_id"}
+        is_expected = {"$eq": [{"$ifNull": ["$value", {"$literal": expected}]}, {"$literal": expected}]}
+        fields["value"] = {"$cond": [is_expected, fields["value"], "$value"]}
+        with translated():
+            stored = self._database[RESULTS].find_one_and_update(
+                {"_id": key}, [{"$set": fields}], upsert=True, return_document=ReturnDocument.AFTER
+            )
+        return stored_text(stored or {}, "value")
 
     def delete(self, key: str) -> None:
         with translated():

@@ -4,7 +4,8 @@ A new call is stored together with its first signal, so it cannot end before tha
 while the entity's call is ending, a call of `SIGNAL_ENTITY` is stored instead, and later signals queue behind it.
 
 A signal's id belongs to one call, but a repeated signal can come after that call has ended. So a stored value, the
-signal's route, names the call before the signal is written to it. A route to a call that lacks the signal is ignored.
+signal's route, names the call before the signal is written to it, and all senders of that signal follow it. A route
+changes only if its call has ended without the signal, or was merged into another.
 """
 
 from __future__ import annotations
@@ -107,27 +108,28 @@ def send_to_entity(
     A signal with a new, random id cannot be repeated, so it needs no route.
     """
     effects = store.tenant(call.tenant_id).effects
-    key = route_key(call, signal.signal_id)
 
-    def note_route(task_id: str) -> None:
-        if may_repeat:
-            store.results.put(key, task_id, DONE_TTL)
+    def reroute(old_id: str, new_id: str) -> str:
+        return store.results.swap(route_key(call, signal.signal_id), old_id, new_id, DONE_TTL) if may_repeat else new_id
 
-    def send(task_id: str) -> bool | None:
-        return send_signal(store, runtime, call.tenant_id, task_id, signal, is_late=is_late)
-
-    route = store.results.values([key], latest=True).get(key) if may_repeat else None
-    if route and (earlier := effects.recipient(route.text, signal_id=signal.signal_id)) and earlier.has_signal:
-        return send(route.text)
-    task_id = effects.unique_task(unique_of(call).key)
-    if task_id is None:
-        note_route(call.task_id)
-        started = _Started(call.task_id)
-        enqueue_tasks(store, runtime, [expect_merge(started, replace(call, signal=signal, may_exist=False))])
-        if started.id == call.task_id:
+    running_id = effects.unique_task(unique_of(call).key)
+    wanted_id = running_id or call.task_id
+    task_id = reroute("", wanted_id)
+    is_stored = running_id is not None
+    while task_id != wanted_id:
+        routed = effects.recipient(task_id, signal_id=signal.signal_id)
+        if routed is None or routed.has_signal or (routed.open and not (routed.revoked or routed.is_undone)):
+            is_stored = routed is not None
+            break
+        task_id = reroute(task_id, wanted_id)
+    if not is_stored:  # Each sender of this signal stores the call under the same id, so the store knows a repetition.
+        started = _Started(task_id)
+        new = replace(call, task_id=task_id, signal=signal, may_exist=True)
+        is_duplicate = enqueue_tasks(store, runtime, [expect_merge(started, new)])
+        if started.id != task_id:
+            task_id = reroute(task_id, started.id)
+        elif not is_duplicate:
             return True
-        task_id = started.id
-    note_route(task_id)
     with suppress(EffectNotFoundError):
-        return send(task_id)
+        return send_signal(store, runtime, call.tenant_id, task_id, signal, is_late=is_late)
     raise CallEndedError(f"task {task_id} has been removed")
