@@ -169,6 +169,10 @@ def _start_loop() -> asyncio.AbstractEventLoop:
 
 _loop = PerProcess(_start_loop)
 loop_threads = PerProcess(lambda: _Threads(thread_name_prefix="asyncio"))
+function_threads = PerProcess(lambda: _Threads(32, thread_name_prefix="asyncio_functions"))
+"""The threads for the synchronous functions of async tasks' steps. The application may keep `loop_threads` busy."""
+write_threads = PerProcess(lambda: _Threads(100, thread_name_prefix="asyncio_writes"))
+"""The threads in which async tasks store their steps. They run no function of a step."""
 
 
 def task_loop() -> asyncio.AbstractEventLoop:

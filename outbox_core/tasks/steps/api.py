@@ -21,6 +21,7 @@ from outbox_core.common.user_code import is_async
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.run.branches import Branches, current_branches
 from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.event_loop import function_threads, write_threads
 from outbox_core.engine.workflows.finality import FINALITY, Finality
 from outbox_core.engine.workflows.steps import StepKind, StoredStep, require_name
 from outbox_core.errors import ConfigurationError, InvalidInputError
@@ -373,7 +374,7 @@ class AsyncSteps(_Steps):
             with log.running(step):
                 ended = function(*args, **kwargs)
         else:
-            ended = await self._in_thread(call, executor=orm_executor())
+            ended = await self._in_thread(call, executor=orm_executor() or function_threads.get())
         if not isinstance(ended, StoredStep):
             with log.running(step):
                 value = await ended
@@ -402,10 +403,12 @@ class AsyncSteps(_Steps):
         """Call a function of the log and a step in a thread, unless its step has ended, so that it cannot block."""
         if step.is_settled(self._log.now()) and not is_large(step.value):
             return function(self._log, step, *args)
-        return await self._in_thread(function, self._log, step, *args, executor=orm_executor())
+        executor = orm_executor() or (function_threads.get() if step.kind is StepKind.TRANSACTION else None)
+        return await self._in_thread(function, self._log, step, *args, executor=executor)
 
     async def _in_thread(self, function: Callable[..., Any], *args: Any, executor: Executor | None = None) -> Any:
         """A thread cannot be cancelled, so it finishes and stores its step even if nothing awaits it any more."""
+        executor = executor or write_threads.get()
         thread = asyncio.get_running_loop().run_in_executor(executor, copy_context().run, function, *args)
         thread.add_done_callback(self._log.gate.keep_open())
         return await asyncio.shield(thread)

@@ -4,7 +4,6 @@ import asyncio
 import gc
 import threading
 import tracemalloc
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -290,11 +289,9 @@ def test_parallel_steps_do_not_fill_the_document(flows, method):
         return TEXT
 
     async def code(step):
-        patcher.setattr(asyncio.get_running_loop(), "_default_executor", executor)
         return len(await asyncio.gather(*(getattr(step, method)(f"read {at}", read) for at in range(count))))
 
-    with ThreadPoolExecutor(2 * count) as executor, pytest.MonkeyPatch.context() as patcher:
-        service.start(code)
+    service.start(code)
     assert (service.state, service.error) == ("succeeded", "")
 
 

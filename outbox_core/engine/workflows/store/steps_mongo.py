@@ -25,6 +25,7 @@ from outbox_core.engine.mongo.client import LINEARIZABLE
 from outbox_core.engine.mongo.decoding import why_invalid, with_chunks
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.shared_writes import MAX_MEMBER_BYTES, shared_writes
 from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
@@ -80,7 +81,13 @@ class StepWrites(EffectCollections):
         path: PathChange | None = None,
     ) -> None:
         retries = claim.effects[0].call.retries if claim.effects[0].call else 0
-        self._write_in_run(claim, step_update(position, step, retries, lease_ends, path), transaction)
+        update = step_update(position, step, retries, lease_ends, path)
+        if transaction is not None or step.size > MAX_MEMBER_BYTES:
+            self._write_in_run(claim, update, transaction)
+            return
+        query = edge_filter(states.RENEW, self._tenant, [claim.effects[0].effect_id], claim.claim_id)
+        query["revoked"] = {"$ne": True}
+        shared_writes.get().write(self._effects, (query, update), partial(self._write_in_run, claim, update))
 
     def close_inbox(self, claim: Claim, position: int, step: StoredStep, received: int, path: PathChange) -> bool:
         effect = claim.effects[0]

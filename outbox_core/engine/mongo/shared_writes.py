@@ -1,0 +1,93 @@
+"""Send the concurrent updates of a process's runs in one command.
+
+An update is sent at once unless another is in progress. Those that arrive meanwhile form a group, which its first
+member sends next. A bulk write reports only how many updates have matched, so unless all have, each member repeats its
+own update, and learns its own outcome or error.
+"""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from pymongo import UpdateMany
+
+from outbox_core.common.process import PerProcess, new_lock
+from outbox_core.engine.model.work_kind import MAX_GROUP_BYTES
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.locks import LOCK_WAIT_S, time_limit
+from outbox_core.errors import OutboxError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from pymongo.collection import Collection
+
+    Update = tuple[Mapping[str, Any], Mapping[str, Any]]
+
+MAX_MEMBERS = 100
+MAX_MEMBER_BYTES = MAX_GROUP_BYTES // MAX_MEMBERS
+"""A larger update must be written alone, so that no other waits for its bytes."""
+
+PATIENCE_S = 0.01
+"""How long a group waits for the previous one, which may be slow because of a lock or the distance to MongoDB."""
+
+
+@dataclass
+class _Group:
+    collection: tuple[int, str]
+    updates: list[Update] = field(default_factory=list)
+    ended: threading.Event = field(default_factory=threading.Event)
+    is_open: bool = True
+    has_matched: bool = False
+
+
+class SharedWrites:
+    """The groups of one process. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = new_lock()
+        self._last: _Group | None = None
+
+    def write(self, documents: Collection[Any], update: Update, write_alone: Callable[[], None]) -> None:
+        """Apply a filter and update to one document. If no group has certainly done so, call `write_alone`.
+
+        The update must be safe to repeat.
+        """
+        own = _Group((id(documents.database.client), documents.database.name))
+        try:
+            with self._lock:
+                last = self._last if self._last and self._last.collection == own.collection else None
+                self._last = group = last if last and last.is_open and len(last.updates) < MAX_MEMBERS else own
+                group.updates.append(update)
+            if group is own:
+                if last is not None:
+                    last.ended.wait(PATIENCE_S)
+                with self._lock:
+                    own.is_open = False
+                if len(own.updates) == 1:
+                    write_alone()
+                    return
+                own.has_matched = write_all(documents, own.updates)
+        finally:  # A time limit can interrupt the first member, and must not leave the others waiting.
+            own.is_open = False
+            own.updates = []
+            own.ended.set()
+        group.ended.wait()
+        if not group.has_matched:
+            write_alone()
+
+
+def write_all(documents: Collection[Any], updates: Sequence[Update]) -> bool:
+    """Return whether each update has matched, and is on a majority. The time limit ends the wait for a lock."""
+    # Unlike UpdateOne, this is not a retryable write, for which the server also updates the session's record.
+    writes = [UpdateMany(query, update, hint=BY_ID) for query, update in updates]
+    with suppress(OutboxError), translated(), time_limit(LOCK_WAIT_S):
+        return documents.bulk_write(writes, ordered=False).matched_count == len(writes)
+    return False
+
+
+shared_writes = PerProcess(SharedWrites)
