@@ -41,6 +41,9 @@ _MAX_DEFER_S = 1.0
 
 _MIN_DELAY_S = 1e-6
 
+_REMINDER_SIGNAL: int = getattr(signal, "SIGRTMAX", getattr(signal, "SIGVTALRM", 0))
+"""Applications rarely use a real-time signal, but only Linux has them."""
+
 _GRACE_S = 0.05
 """If a step's alarm is handled this late, C code that it could not interrupt has finished. The step then has as long
 again to return, because a retry would repeat the effect of that code, such as a statement that psycopg2 committed."""
@@ -279,7 +282,7 @@ class _AlarmBlock:
     def __enter__(self) -> None:
         if self._usable:
             if self._reminder:
-                signal.signal(signal.SIGVTALRM, _timer.ring)
+                signal.signal(_REMINDER_SIGNAL, _timer.ring)
                 self._reminder.__enter__()
             sys.unraisablehook = self.on_discarded
             for alarm in self._alarms:
@@ -364,4 +367,4 @@ class _Reminder(Heartbeat):
 
     def _beat(self) -> None:
         while not self._stopped_within(self._period_s + _GRACE_S):
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGVTALRM)
+            signal.pthread_kill(threading.main_thread().ident or 0, _REMINDER_SIGNAL)

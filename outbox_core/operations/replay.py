@@ -22,6 +22,7 @@ from outbox_core.engine.workflows.store.pages import lost_signal_pages, with_pag
 from outbox_core.engine.workflows.store.reruns import Rerun
 from outbox_core.engine.workflows.store.steps_codec import reply_steps
 from outbox_core.engine.workflows.store.undos import Undoing
+from outbox_core.engine.workflows.store.unread import report_unread_signals
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Tombstone, Undecodable
@@ -215,6 +216,8 @@ class PageSettler:
                 self._tell_chords(effects.relatives(task_ids, transaction), transaction)
             transaction.commit()
         announce_finished(effects, self._runtime.hints, self._store.tenant_id, permits)
+        if task_ids and self._settling is not Settling.REPLAY:
+            report_unread_signals(self._store, task_ids)
         return settled
 
     def _cancel_children(

@@ -118,7 +118,7 @@ from outbox_core.tasks.sql.merged import COPY_RESULT, followed
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
 from outbox_core.tasks.sql.rows import STORE_CHUNK, decode_calls
 from outbox_core.tasks.steps.calls import end_call
-from outbox_core.tasks.steps.delivering import deliver_signal
+from outbox_core.tasks.steps.delivering import InboxFullError, deliver_signal
 from outbox_core.tasks.steps.entities import SIGNAL_ENTITY, send_to_entity
 from outbox_core.tasks.task import DurableTask, is_durable, mapped_task, outbox_of
 from outbox_core.tasks.waits import NotTakenError
@@ -135,6 +135,7 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("outbox.run")
 _PUBLISH_ERRORS = (OperationalError, OSError, TransientError)
 _FIRST_CHECK_S = 0.1
+_FULL_INBOX_RETRIES = 30
 _LONGEST_CHECK_S = 10.0
 _LONGEST_SIGNAL_GAP_S = 300.0
 _LASTING_FAILURE = timedelta(minutes=1)
@@ -489,6 +490,10 @@ def _signal_entity(self: _OwnTask, _task_name: str, signal_id: str, name: str, h
     except CallEndedError as error:
         countdown = min(_FIRST_CHECK_S + waited.total_seconds() / 10, _LONGEST_CHECK_S)
         raise self.retry(countdown=countdown, exc=error) from None
+    except InboxFullError as error:
+        if self.request.retries >= _FULL_INBOX_RETRIES:  # The call may be waiting for a signal behind this one.
+            raise
+        raise self.retry(countdown=1, exc=error) from None
 
 
 def _revoke_children(self: _OwnTask, *ids: str) -> None:

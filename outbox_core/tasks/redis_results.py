@@ -12,8 +12,9 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 from celery import states
 from kombu.exceptions import OperationalError
@@ -22,7 +23,7 @@ from kombu.utils.encoding import ensure_bytes
 from outbox_core.common.ids import RANDOM_UUID
 from outbox_core.common.process import PerProcess
 from outbox_core.engine.model.effect import DEFAULT_TENANT
-from outbox_core.engine.run.running import assigned, current_tenant, tenants_to_search
+from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.engine.workflows.ending import WRITE_RESULT
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.tasks.current import current_attempt
@@ -179,18 +180,32 @@ class RedisResults(Backend):
                 data[_TENANT] = current_tenant.get()
         return super().encode(data)
 
+    @cached_property
+    def _bound_results(self) -> WeakValueDictionary[tuple[str, str], Any]:
+        """The results that `bind_to_tenant` has given a tenant, by the tenant of their holder and their id."""
+        return WeakValueDictionary()
+
+    def note_bound(self, result: Any) -> None:
+        """Read a result's id on behalf of its tenant, and forget the states that were read for another."""
+        self._bound_results[current_tenant.get(), str(result.id)] = result
+        self._cache.pop(result.id, None)
+        while self._pending_messages.get(result.id):
+            self._pending_messages.take(result.id)
+
     def meta_from_decoded(self, meta: Any) -> Any:
-        """Withhold the state of a named tenant's call from a reader who may mean another tenant's call of that id.
+        """Withhold the state of a call from a reader who may mean another tenant's call of that id.
 
         Redis has one key for each id. An error is returned as a failure, because a wait also decodes others' results.
         """
-        if owner := meta.pop(_TENANT, None):
-            task_id = str(meta["task_id"])
-            owners = {row.tenant_id for row in self.app.outbox.store.results.tasks([task_id], None)}
-            if owners - {owner} or {None, owner}.isdisjoint(tenants_to_search(task_id)):
+        task_id, writer = str(meta.get("task_id")), meta.pop(_TENANT, None)
+        bound = self._bound_results.get((current_tenant.get(), task_id))
+        reader = getattr(bound, "outbox_tenant", current_tenant.get())
+        if writer or (reader != DEFAULT_TENANT and not RANDOM_UUID.fullmatch(task_id)):
+            owners = {writer, *(row.tenant_id for row in self.app.outbox.store.results.tasks([task_id], None))}
+            if len(owners - {None}) > 1 or (writer and reader not in {writer, DEFAULT_TENANT}):
                 error = InvalidInputError(
-                    f"the result of task {task_id} may be that of another tenant, because Redis keeps one for each "
-                    'id; put the tenant in the id, or use the result backend "outbox"'
+                    f"another tenant has a task {task_id}, and Redis keeps one result for each id; "
+                    'put the tenant in the id, or use the result backend "outbox"'
                 )
                 return {"task_id": task_id, "status": states.FAILURE, "result": error, "traceback": None}
         return super().meta_from_decoded(meta)

@@ -412,6 +412,8 @@ def bind_to_tenant(result: Any, tenant_id: str) -> None:
     result.outbox_tenant = tenant_id
     if isinstance(result.backend, OutboxBackend):
         result.backend = result.backend.for_tenant(tenant_id)
+    elif hasattr(result.backend, "note_bound"):
+        result.backend.note_bound(result)
 
 
 def bind_to_tenants(result: Any, tenants: Mapping[str, str]) -> None:

@@ -337,6 +337,18 @@ class Recipient:
     """Whether a `receive` has closed its inbox."""
     is_undone: bool = False
     """Whether its undos have begun, so that it never runs again."""
+    is_signal_unread: bool = False
+    """Whether the signal with the sender's id is among its unread ones."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it will read no more signals."""
+        return not self.open or self.revoked or self.is_undone
+
+    @property
+    def holds_signal(self) -> bool:
+        """Whether it has read the signal with the sender's id, or can still read it."""
+        return self.has_signal and not (self.is_signal_unread and self.has_ended)
 
 
 class Answer(NamedTuple):
@@ -344,6 +356,7 @@ class Answer(NamedTuple):
 
     reply: str
     has_ended: bool
+    has_failed: bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,7 +78,8 @@ class MongoResults:
         if keys := {reply_key(*one): one for one in asked if one[0] in with_receipts}:
             replies |= {keys[key]: value.text for key, value in self.values(list(keys)).items()}
         may_reply = {task.effect_id for task in map(StoredEffect, tasks) if _may_reply(task)}
-        return {one: Answer(replies.get(one, ""), one[0] not in may_reply) for one in asked}
+        failed = {task["_id"] for task in tasks if task.get("state") == State.FAILED}
+        return {one: Answer(replies.get(one, ""), one[0] not in may_reply, one[0] in failed) for one in asked}
 
     def put(self, key: str, text: str, keep: timedelta | None, run: str = "") -> None:
         document = value_document(key, StoredValue(text, run), estimated_now(self._database), keep)

@@ -434,7 +434,15 @@ _ENTITIES = (
     Collection(
         name="trigger_effects",
         # The failed tasks of a unique key.
-        indexes=(_index("failed_by_unique_key", "unique_key", "tenant_id", partialFilterExpression=_FAILED_UNIQUE),),
+        indexes=(
+            _index(
+                "failed_by_unique_key",
+                "unique_key",
+                "tenant_id",
+                "moves_signals",
+                partialFilterExpression=_FAILED_UNIQUE,
+            ),
+        ),
     ),
 )
 

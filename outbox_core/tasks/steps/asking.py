@@ -11,6 +11,7 @@ from outbox_core.common.ids import Id, as_id, task_key
 from outbox_core.common.limits import as_duration
 from outbox_core.common.times import real_monotonic
 from outbox_core.engine.keys.unique import unique_of
+from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.errors import (
     AskRefusedError,
     CallEndedError,
@@ -56,6 +57,8 @@ class AskMethods(SignalMethods):
         Raises AskRefusedError, CallEndedError or NoReplyYetError. It cannot be used in a transaction.
         """
         question = _Question(self, task_id, timeout, signal_id, tenant)
+        if in_event_loop():
+            self._settle_in_test()  # If the test kit refuses this call, no signal has been sent.
         question.send(name, value)
         if self._settle_in_test():
             question.stop_waiting()
@@ -108,6 +111,7 @@ class _Question:
         self._timeout_s = as_duration(timeout, "timeout").total_seconds()
         self._began_at = real_monotonic()
         self._task: Recipient | None = None
+        self._has_failed = False
         self._needs = Needs()
 
     def send(self, name: str, value: object) -> None:
@@ -139,7 +143,7 @@ class _Question:
                 self._task_id = route.text
             if self._task_id:
                 task = find_recipient(self._outbox.store, self._tenant, self._task_id, self._signal_id, None)
-                if task.has_signal or not self._route:
+                if task.holds_signal or not self._route:
                     return task
                 self._task_id = ""
         return None
@@ -163,6 +167,7 @@ class _Question:
             error = CallEndedError(f"task {task.task_id} has ended without replying")
             error.was_delivered = (ended or task).has_signal
             raise error
+        self._has_failed = answer.has_failed
         return answer.reply
 
     def stop_waiting(self) -> None:
@@ -174,7 +179,8 @@ class _Question:
         if real_monotonic() - self._began_at >= self._timeout_s:
             advice = f"to wait longer, ask again with signal_id={self._signal_id!r}"
             whom = self._target if isinstance(self._target, str) else self._task_id or self._target.bot_id
-            error = NoReplyYetError(f"task {whom} has not replied yet; {advice}")
+            state = "has failed, and replies only if it is retried" if self._has_failed else "has not replied yet"
+            error = NoReplyYetError(f"task {whom} {state}; {advice}")
             error.task_id = self._task_id
             error.signal_id = self._signal_id
             raise error

@@ -56,6 +56,10 @@ class CancelledRecipientError(CallEndedError):
     """The task has been revoked, and no worker has ended it yet."""
 
 
+class InboxFullError(InvalidInputError):
+    """The task must read some of its signals before it takes another."""
+
+
 def send_signal(
     store: Store,
     runtime: Runtime,
@@ -230,7 +234,7 @@ def _require_unfinished(recipient: Recipient) -> None:
 def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) -> None:
     size = recipient.size + len(signal.value.encode())
     if recipient.signals + undelivered >= MAX_SIGNALS or size > MAX_SIGNAL_BYTES:
-        raise InvalidInputError(
+        raise InboxFullError(
             f"task {recipient.task_id} takes at most {MAX_SIGNALS} signals that it has not read, "
             f"with {MAX_SIGNAL_BYTES} bytes of values"
         )

@@ -5,7 +5,7 @@ while the entity's call is ending, a call of `SIGNAL_ENTITY` is stored instead, 
 
 A signal's id belongs to one call, but a repeated signal can come after that call has ended. So a stored value, the
 signal's route, names the call before the signal is written to it, and all senders of that signal follow it. A route
-changes only if its call has ended without the signal, or was merged into another.
+changes only if its call has ended without reading the signal, or was merged into another.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def target_of(given: Id | Signature, tenant: Id | None) -> str | NewTask:
     if call is None or call.unique is None or not call.unique.until_finished or call.named:
         raise InvalidInputError(
             f"a signature of {signature.task} cannot take the place of a task id; that needs one durable task of this "
-            'app that has a unique key and unique_until="finished", and is not called eagerly'
+            'app that has unique_until="finished" and a unique key other than None, and is not called eagerly'
         )
     if is_large(call.message):
         raise InvalidInputError(f"task {signature.task}: the arguments are too large to be sent with a signal")
@@ -118,7 +118,7 @@ def send_to_entity(
     is_stored = running_id is not None
     while task_id != wanted_id:
         routed = effects.recipient(task_id, signal_id=signal.signal_id)
-        if routed is None or routed.has_signal or (routed.open and not (routed.revoked or routed.is_undone)):
+        if routed is None or routed.holds_signal or not routed.has_ended:
             is_stored = routed is not None
             break
         task_id = reroute(task_id, wanted_id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
@@ -55,8 +56,12 @@ def send_once(call: Outgoing[_T]) -> _T:
 
 
 def _attempt_of_thread() -> CurrentAttempt | None:
-    """Return the only run that can have started this thread, which lacks the context of a run."""
-    runs = runs_beside_thread()
+    """Return the only run that can have started this thread, which lacks the context of a run.
+
+    A daemon thread is taken to be the application's own, except for those of an event loop's executor.
+    """
+    thread = threading.current_thread()
+    runs = [] if thread.daemon and not thread.name.startswith("asyncio") else runs_beside_thread()
     return runs[0].get(current_attempt) if len(runs) == 1 else None
 
 

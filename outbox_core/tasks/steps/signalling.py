@@ -70,7 +70,7 @@ class SignalMethods(OutboxBase):
         CallEndedError for one that has ended or closed its inbox.
 
         In place of the id, pass the signature of a task with `unique_until="finished"`. The signal then goes to the
-        unfinished or failed call with that unique key, or else starts a call. It is never too late.
+        unfinished or failed call with that unique key, or else starts a call.
 
         Returns True if the task has this signal, and False if a different one with its `signal_id` came first.
         Returns None if that is not known, as for a new signal in a transaction. When a task sends a signal to a call

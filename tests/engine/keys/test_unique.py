@@ -127,7 +127,7 @@ def test_only_finished_extends_the_window_to_a_run_and_its_retry(site, until, me
 
 
 @pytest.mark.long_variants
-@pytest.mark.parametrize("end", ["done", "dead", "replayed", "revoked", "cancelled"])
+@pytest.mark.parametrize("end", ["done", "dead", "revoked", "cancelled"])
 def test_a_task_that_has_ended_frees_its_key(site, end):
     sync = site.task(unique_until="finished", during=lambda _task, _key, divisor: 1 / divisor)
     first = sync.delay("a", int(end == "done"))
@@ -138,12 +138,17 @@ def test_a_task_that_has_ended_frees_its_key(site, end):
         site.outbox.cancel(key, **OPERATOR)
     else:
         site.work()
-    if end == "replayed":
-        site.outbox.replay_letters(key, **OPERATOR)
-        assert site.row(first)["state"] == "pending"
     second = sync.delay("a", 2)
     site.work()
     assert (second.duplicate, second.get(1)) == (False, 2)
+
+
+def test_a_retried_task_has_its_key_again(site):
+    sync = site.task(unique_until="finished", during=lambda _task, _key, divisor: 1 / divisor)
+    first = sync.delay("a", 0)
+    site.work()
+    site.outbox.replay_letters(site.row(first)["_id"], **OPERATOR)
+    assert sync.delay("a", 2).id == first.id
 
 
 def test_a_paused_task_still_takes_calls(site):

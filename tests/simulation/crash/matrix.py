@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Self
 from outbox_core.engine.limits.survey import Surveys
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import OutboxError
+from tests.harness.company import steps_in_company
 from tests.harness.faults import Death, Fault, When, port_methods
 from tests.harness.twin import TwinHarness
 from tests.simulation.crash.every_play import PLAYS
@@ -332,7 +333,7 @@ class Covered:
 
 def points_of(stage: Stage, play: Play) -> list[Point]:
     """Play once without a fault, to its rest, and return where it can be struck."""
-    with play.context():
+    with play.context(), steps_in_company():
         scene = stage.scene(play)
         first = scene.actor("first")
         with deaths_of_threads_pass():
@@ -378,7 +379,7 @@ def chosen(play: Play, points: list[Point]) -> list[Point]:
 def strike(stage: Stage, play: Play, point: Point) -> Figures:
     """Strike one point, let the tenant come to rest, and judge it."""
     where = f"{stage.name}, {play.name}, {point}"
-    with play.context():
+    with play.context(), steps_in_company():
         scene = stage.scene(play)
         struck = _Struck(stage, scene, point, where)
         with deaths_of_threads_pass():

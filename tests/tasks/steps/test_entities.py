@@ -9,6 +9,7 @@ from celery import group
 
 from outbox_core import InvalidInputError, NoReplyYetError, install
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.tasks.steps import delivering
 from tests.tasks.flows import Flows
 from tests.tasks.steps.releases import OPERATOR
 from tests.waiting import wait_until
@@ -152,6 +153,7 @@ def test_a_failed_entity_keeps_its_signals_and_its_key(carts):
     carts.add("oil")
     carts.work()
     carts.outbox.store.database["unique_keys"].delete_many({})  # It expires after a week.
+    assert carts.task.delay("ann").duplicate
     carts.add("salt")
     assert carts.work() == []
     carts.flows.broken.clear()
@@ -161,13 +163,38 @@ def test_a_failed_entity_keeps_its_signals_and_its_key(carts):
     assert carts.work() == [["oil", "salt", "tea"]]
 
 
-def test_a_new_call_starts_once_the_failed_one_is_cancelled(carts):
+def test_a_new_call_starts_once_the_failed_one_is_cancelled_and_takes_what_that_has_not_read(carts, caplog):
     carts.flows.broken.add("oil")
-    carts.add("oil")
+    for value in ("oil", "tea"):
+        carts.add(value, signal_id=value)
     carts.work()
     carts.change("cancel")
-    carts.add("tea")
+    assert "without reading 1 of its signals" in caplog.text
+    for value in ("oil", "tea"):
+        carts.add(value, signal_id=value)
     assert carts.work() == [["tea"]]
+
+
+def test_an_ask_says_that_its_call_has_failed(timed):
+    carts = Carts(timed)
+    timed.broken.add("oil")
+    with pytest.raises(NoReplyYetError, match="has failed"):
+        carts.outbox.ask(carts.task.s("ann"), "add", "oil")
+
+
+def test_a_committed_signal_waits_for_room_in_the_inbox(timed, kit, monkeypatch):
+    monkeypatch.setattr(delivering, "MAX_SIGNALS", 1)
+    carts = Carts(timed)
+
+    def slow(task, _cart_id):
+        task.step.sleep("start", "5s")
+        return [task.step.receive("next", ["add"]).value for _ in range(3)]
+
+    carts.task = timed.flow(slow, unique_key=str, unique_until="finished")
+    result = carts.task.delay("ann")
+    carts.add_in_transaction("tea", "jam", "rye")
+    kit.run_for("1m")
+    assert timed.result(result) == ["tea", "jam", "rye"]
 
 
 def test_an_ask_gets_its_reply_again_after_the_call_has_ended(timed, kit):

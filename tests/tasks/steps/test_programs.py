@@ -10,6 +10,7 @@ from celery import Celery
 from outbox_core import DurableTask, install
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.harness.company import steps_in_company
 from tests.tasks.steps import interpreter
 from tests.tasks.steps.driver import KitDriver
 from tests.tasks.steps.oracle import violations
@@ -40,7 +41,7 @@ def judging(caplog, *, retry_steps=True, step_options=False, generate=generate):
         if step_options:
             program = with_step_options(program)
         caplog.clear()
-        with OutboxTest(app=app, bots={}) as kit:
+        with OutboxTest(app=app, bots={}) as kit, steps_in_company():
             ledger = current["ledger"] = interpreter.Ledger(lambda: kit.now.timestamp())  # noqa: PLW0108 - the time changes
             driver = KitDriver(kit, app, program, ledger, lambda: caplog.messages)
             app.outbox.tasks.is_leaving = driver.is_leaving

@@ -643,6 +643,18 @@ def test_a_thread_makes_each_call_once(timed, kit, service):
     assert (service.state, service.done, len(set(ids))) == ("succeeded", ["mail"] * 6, 3)
 
 
+def test_a_daemon_thread_is_no_part_of_the_task(timed, kit, service):
+    def code(step):
+        thread = threading.Thread(target=timed.value.delay, args=["heartbeat"], daemon=True)
+        thread.start()
+        thread.join()
+        step.sleep("pause", 1)
+
+    service.start(code)
+    kit.run_to_the_end()
+    assert service.done == ["heartbeat"] * 2
+
+
 def test_before_start_repeats_only_a_call_with_new_arguments(timed, kit):
     runs = count()
 

@@ -10,6 +10,7 @@ from celery import Celery
 from outbox_core import DurableTask, install
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.harness.company import steps_in_company
 from tests.tasks.steps.interpreter import Ledger
 from tests.tasks.steps.signal_driver import SignalDriver
 from tests.tasks.steps.signal_oracle import violations
@@ -32,7 +33,7 @@ def judging(caplog):
 
     def run(seed):
         caplog.clear()
-        with OutboxTest(app=app, bots={}) as kit:
+        with OutboxTest(app=app, bots={}) as kit, steps_in_company():
             current.program = generate(seed)
             current.ledger = Ledger(lambda: kit.now.timestamp())  # noqa: PLW0108 - the time changes
             entries = SignalDriver(kit, app, current.program, current.ledger, lambda: caplog.messages).run()

@@ -28,6 +28,7 @@ from outbox_core.engine.store.base import first_of_tenant
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.relatives import RelativeWrites
 from outbox_core.engine.store.transitions_codec import own_entry
+from outbox_core.engine.workflows.store.steps_codec import MOVES_SIGNALS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -159,13 +160,22 @@ class UniqueKeys(RelativeWrites):
             else:
                 state_of_task.tasks.append(task)
 
-    def _failed_tasks(self, key: StagedKey, transaction: Transaction) -> list[Document]:
-        """Return the first of a key's failed tasks that an operator can still retry, marked as started."""
-        query: dict[str, Any] = {"tenant_id": key.tenant_id, "unique_key": {"$in": [key.unique_key], "$gt": ""}}
-        query |= {"state": State.FAILED.value, "undone_by": None, "revoked": {"$ne": True}}
+    def _search_failed(self, states: Sequence[KeyState], transaction: Transaction, *, has_received: bool) -> None:
+        """Give each state the first of its key's failed tasks that an operator can still retry, marked as started.
+
+        With `has_received`, only a task counts that has got a signal from `receive`.
+        """
+        by_key = {state.key: state for state in states}
+        if not by_key:
+            return
+        query: dict[str, Any] = {"unique_key": {"$in": [key.unique_key for key in by_key], "$gt": ""}}
+        query |= {"tenant_id": self._tenants, "state": State.FAILED.value, "undone_by": None, "revoked": {"$ne": True}}
+        query |= {MOVES_SIGNALS: True} if has_received else {}
         with translated():  # There is no hint, because the index is missing until the schema is applied.
-            found = self._in(transaction, EFFECTS).find(query, TASK_FIELDS, session=transaction.session)
-            return [{**task, "may_have_run": True} for task in sorted(found, key=itemgetter("event_id"))[:1]]
+            found = list(self._in(transaction, EFFECTS).find(query, TASK_FIELDS, session=transaction.session))
+        for task in sorted(found, key=itemgetter("event_id"), reverse=True):
+            if state := by_key.get(StagedKey(task["tenant_id"], task["unique_key"])):
+                state.tasks = [{**task, "may_have_run": True}]
 
     def _refresh(self, states: Sequence[KeyState]) -> None:
         """Read the keys' tasks again outside the transaction, whose snapshot may be old. It will not write them."""

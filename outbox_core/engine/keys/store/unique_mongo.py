@@ -130,9 +130,10 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
             self._search_tasks(undecided, transaction)
         staged = [states[key] for key, calls in by_key.items() if unique_of(calls[0]).is_staged]
         self._refresh(staged)
-        for key, calls in by_key.items():
-            if calls[0].signal and not states[key].tasks:  # A new call's signals would overtake those of a failed one.
-                states[key].tasks = self._failed_tasks(key, transaction)
+        # The signals of a new call would overtake those that wait in a failed one.
+        vacant = [one for one in states.values() if not one.tasks and unique_of(by_key[one.key][0]).until_finished]
+        self._search_failed([one for one in vacant if by_key[one.key][0].signal], transaction, has_received=False)
+        self._search_failed([one for one in vacant if not by_key[one.key][0].signal], transaction, has_received=True)
 
     def _still_to_merge(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> Sequence[NewTask]:
         """Return the tasks without the relayed calls that have a receipt, because those are merged already.

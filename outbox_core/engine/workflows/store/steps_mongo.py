@@ -151,7 +151,7 @@ class StepWrites(EffectCollections):
             names = [receipt.get("value") for receipt in self._find(RESULTS, query, ["value"], hint=[("_id", 1)])]
         stored = StoredEffect(task)
         taken = set(map(str, task["taken"]))
-        unread = [one["size"] for one in task["sizes"] if one["position"] not in taken]
+        unread = [one for one in task["sizes"] if one["position"] not in taken]
         return Recipient(
             tenant_id=self._tenant,
             task_id=task_id,
@@ -162,11 +162,12 @@ class StepWrites(EffectCollections):
             received=received,
             position=received if task.get(MOVES_SIGNALS) else len(task["sizes"]),
             signals=len(unread),
-            size=sum(unread),
+            size=sum(one["size"] for one in unread),
             has_signal=bool(names),
             signal_name=next((name for name in names if isinstance(name, str)), ""),
             is_closed=any(task["closes"]) and not stored.is_continued,
             is_undone=bool(stored.undone_by),
+            is_signal_unread=any(one["is_sent"] for one in unread),
         )
 
     def deliver(self, recipient: Recipient, signal: Signal) -> bool:
@@ -266,6 +267,7 @@ class StepWrites(EffectCollections):
         """Return a task's INBOX_FIELDS, and what `recipient` needs of its signals and steps, without their values."""
         signals, steps = entries_of("signals"), entries_of("steps")
         size = {"$strLenBytes": {"$convert": {"input": "$$this.v.value", "to": "string", "onError": "", "onNull": ""}}}
+        is_sent = {"$eq": ["$$this.v.signal_id", {"$literal": signal_id}]}
 
         def names_with_id(entries: object, signal: str) -> dict[str, Any]:
             with_id = {"$filter": {"input": entries, "cond": {"$eq": [f"{signal}.signal_id", {"$literal": signal_id}]}}}
@@ -274,7 +276,7 @@ class StepWrites(EffectCollections):
         fields = {
             **dict.fromkeys(INBOX_FIELDS, True),
             "is_damaged": {"$not": {"$in": [{"$type": "$signals"}, ["object", "missing"]]}},
-            "sizes": {"$map": {"input": signals, "in": {"position": "$$this.k", "size": size}}},
+            "sizes": {"$map": {"input": signals, "in": {"position": "$$this.k", "size": size, "is_sent": is_sent}}},
             "taken": {"$map": {"input": steps, "in": "$$this.v.signal"}},
             "closes": {"$map": {"input": steps, "in": "$$this.v.closes"}},
             "signal_names": names_with_id(signals, "$$this.v"),
