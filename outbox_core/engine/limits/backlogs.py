@@ -18,16 +18,16 @@ _BULK_GAP_WHEN_BUSY = 9
 
 @dataclass(slots=True)
 class BulkPacing:
-    """Keeps parking in bulk to half of a process's time, and to a tenth while the queue's calls are starting."""
+    """Keeps work in bulk, such as parking, to half of a process's time, or to a tenth if the queue is busy."""
 
     _next_at: float = -math.inf
 
     def wait_s(self, now: float) -> float:
-        """Return the seconds until calls may be parked in bulk again, or 0."""
+        """Return the seconds until the work may be done again, or 0."""
         return max(0.0, self._next_at - now)
 
     def note(self, began_at: float, ended_at: float, *, is_busy: bool) -> None:
-        """Note that calls were parked in bulk between these times."""
+        """Note that the work was done between these times."""
         self._next_at = ended_at + (_BULK_GAP_WHEN_BUSY if is_busy else 1) * (ended_at - began_at)
 
 
@@ -47,8 +47,10 @@ class Backlog:
     """The limiters of tenants and keys that have a free permit. The next claim reads them and their lines."""
     last_keys: dict[str, str] = field(default_factory=dict)
     """The digest of each tenant's key that had the last turn, beginning with the tenant that was noted longest ago."""
-    is_passing: bool = False
-    """Whether the last claim has read only full keys, and more keys follow."""
+    passing_ids: set[str] = field(default_factory=set)
+    """The tenants whose last search has read only full keys."""
+    skimming: BulkPacing = field(default_factory=BulkPacing)
+    """When a search may skim full keys again."""
     has_outdated_lines: bool = False
     """Whether the last claim has found lines that were written under other limits."""
     started_at: float = -math.inf

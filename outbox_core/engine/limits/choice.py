@@ -100,6 +100,12 @@ class Candidate:
         return self.behind is None and not any(limit.quota.is_divided for limit in self.refusing())
 
     @property
+    def has_full_key(self) -> bool:
+        """Whether it waits for a key's limiter or line, and not only for its tenant or for whole limits."""
+        keyed = (limit for limit in self.limits if limit.quota.per_key)
+        return any(limit is self.behind or not self.is_allowed_by(limit) for limit in keyed)
+
+    @property
     def has_permit(self) -> bool:
         """Whether its first limiter has granted a permit for it, to this claim or to a concurrent one."""
         return any(permit.effect_id == self.effect_id for permit in self.limits[0].limiter.permits)
@@ -154,8 +160,12 @@ class Choice(NamedTuple):
 
 
 def alternating(by_tenant: Iterable[Sequence[Candidate]]) -> list[Candidate]:
-    """Return each tenant's first call, then each one's second, and so on."""
-    return [call for calls in zip_longest(*by_tenant) for call in calls if call]
+    """Return each tenant's first call, then each one's second, and so on.
+
+    A tenant's calls with a full key come last, or other tenants would overtake the calls behind them.
+    """
+    open_first = (sorted(calls, key=lambda call: call.has_full_key) for calls in by_tenant)
+    return [call for calls in zip_longest(*open_first) for call in calls if call]
 
 
 def choose(calls: Sequence[Candidate], wanted: int) -> Choice:

@@ -102,11 +102,14 @@ class Surveys(Protocol):
         """Return up to `limit` due pending calls that have any of these entries in LIMIT_KEYS, to park them."""
 
     def of_later_keys(
-        self, source: Source, tenant_id: str, limit_key: str, after: str, limit: int, now: datetime
+        self, source: Source, tenant_id: str | None, limit_key: str, after: str, limit: int, now: datetime
     ) -> Sequence[Row]:
-        """Return up to `limit` of a tenant's due pending calls whose digests under a limit follow `after`, in order."""
+        """Return up to `limit` of a tenant's due pending calls whose digests under a limit follow `after`, in order.
+
+        Until the index `key_turns` is built, it finds calls only if `tenant_id` is None, which means all tenants.
+        """
 
     def of_newest_keys(
-        self, source: Source, tenant_id: str, limit_key: str, limit: int, now: datetime
+        self, source: Source, tenant_id: str, limit_key: str, count: int, limit: int, now: datetime
     ) -> Sequence[Row]:
-        """Return up to `limit` of the first due pending calls with the keys of a tenant's last `limit` calls."""
+        """Return up to `limit` of the first due pending calls with the keys of a tenant's last `count` calls."""

@@ -88,8 +88,7 @@ class ClaimAttempt:
         claim = self._claim_chosen(wanted)
         self._leave_waiting(paused, finder.filling_s)
         if self._open_ids:
-            self._backlog.is_passing = finder.turns.advance(self._started)
-            self._has_hidden_calls |= self._backlog.is_passing
+            self._has_hidden_calls |= finder.turns.advance(self._started)
         limits = list(self._reading.limits.values())
         self._backlog.has_concurrency |= any(limit.quota.concurrency for limit in limits)
         unread_ids = self._open_ids[wanted:]

@@ -59,7 +59,8 @@ class Finder:
         self._queue = reading.source.queue
         self._batch = reading.rules.flow.batch
         self._backlog = runtime.backlogs[self._queue]
-        self.turns = KeyTurns(reading, runtime.backlogs[reading.rules.planned_queue].last_keys)
+        last_keys = runtime.backlogs[reading.rules.planned_queue].last_keys
+        self.turns = KeyTurns(reading, last_keys, self._backlog, runtime.clock)
         self._paused = paused
         self._suspects = suspects
         self._sampled = by_tenant(reading.first.due)
@@ -121,7 +122,7 @@ class Finder:
         now = self._runtime.clock.monotonic()
         searched = _SEARCHED if self._backlog.is_busy(now) or self._backlog.bulk.wait_s(now) else _SEARCHED_IN_BULK
         active_ids = [one for one in due if one not in self._paused]
-        found = self.turns.search(active_ids[:count], searched, is_passing=self._backlog.is_passing)
+        found = self.turns.search(active_ids[:count], searched)
         rows = {row["_id"]: row for own in (*due.values(), found) for row in own}
         return by_tenant(rows.values())
 

@@ -122,6 +122,19 @@ class Reading:
                 found.append(row)
         return found
 
+    def with_open_keys(self, rows: Sequence[Row]) -> set[str]:
+        """Return the ids of the calls whose keys all have room. Nothing is kept, so the others are not parked."""
+        refs = {
+            row["_id"]: [ref for ref in self.rules.refs(row["tenant_id"], read_charges(row)) if ref.quota.per_key]
+            for row in rows
+        }
+        by_key = {ref.key: ref for own in refs.values() for ref in own}
+        if not by_key:
+            return set()
+        survey = self.surveys.limiters(self.source, by_key)
+        full = {key for key, ref in by_key.items() if not QueueLimit(ref, self.source.queue, survey).is_open}
+        return {effect_id for effect_id, own in refs.items() if not any(ref.key in full for ref in own)}
+
     def candidates(self, runs: Sequence[Sequence[Row]], *, suspects: bool = True) -> list[Candidate]:
         """Return the runs, each a call or a batch, that have no permit. This reads the limiters that are new."""
         refs = [self.rules.refs(rows[0]["tenant_id"], read_charges(rows[0])) for rows in runs]

@@ -190,18 +190,20 @@ class MongoSurveys:
         return self._find({**_due(source, now), LIMIT_KEYS: {"$in": list(keys)}}, "keyed", limit)
 
     def of_later_keys(
-        self, source: Source, tenant_id: str, limit_key: str, after: str, limit: int, now: datetime
+        self, source: Source, tenant_id: str | None, limit_key: str, after: str, limit: int, now: datetime
     ) -> Sequence[Row]:
         later = {"$gt": join_key(limit_key, after), "$lt": join_key(limit_key, "~")}
-        query = {**_due(source, now), "tenant_id": tenant_id, LIMIT_KEYS: {"$exists": True, "$elemMatch": later}}
-        return self._unlocked(self._find(query, "key_turns", limit))
+        query = {**_due(source, now), LIMIT_KEYS: {"$exists": True, "$elemMatch": later}}
+        if tenant_id is None:
+            return self._unlocked(self._find(query, "keyed", limit))
+        return self._unlocked(self._find({**query, "tenant_id": tenant_id}, "key_turns", limit))
 
     def of_newest_keys(
-        self, source: Source, tenant_id: str, limit_key: str, limit: int, now: datetime
+        self, source: Source, tenant_id: str, limit_key: str, count: int, limit: int, now: datetime
     ) -> Sequence[Row]:
         due = {**_due(source, now), "tenant_id": tenant_id}
         with translated():
-            last = self._effects.find(due, [CHARGES], hint="queued", sort=LAST_FIRST, limit=limit, batch_size=limit)
+            last = self._effects.find(due, [CHARGES], hint="queued", sort=LAST_FIRST, limit=count, batch_size=count)
             charges = [charge_for(read_charges(row), limit_key) for row in last]
         keys = [join_key(limit_key, charge.key.digest) for charge in charges if charge.key]
         return self._unlocked(self._find({**due, LIMIT_KEYS: {"$in": keys}}, "key_turns", limit))
