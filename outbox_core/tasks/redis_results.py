@@ -181,13 +181,13 @@ class RedisResults(Backend):
         return super().encode(data)
 
     @cached_property
-    def _bound_results(self) -> WeakValueDictionary[tuple[str, str], Any]:
-        """The results that `bind_to_tenant` has given a tenant, by the tenant of their holder and their id."""
+    def _bound_results(self) -> WeakValueDictionary[str, Any]:
+        """The results that `bind_to_tenant` has given a tenant, by id."""
         return WeakValueDictionary()
 
     def note_bound(self, result: Any) -> None:
         """Read a result's id on behalf of its tenant, and forget the states that were read for another."""
-        self._bound_results[current_tenant.get(), str(result.id)] = result
+        self._bound_results[str(result.id)] = result
         self._cache.pop(result.id, None)
         while self._pending_messages.get(result.id):
             self._pending_messages.take(result.id)
@@ -198,9 +198,9 @@ class RedisResults(Backend):
         Redis has one key for each id. An error is returned as a failure, because a wait also decodes others' results.
         """
         task_id, writer = str(meta.get("task_id")), meta.pop(_TENANT, None)
-        bound = self._bound_results.get((current_tenant.get(), task_id))
-        reader = getattr(bound, "outbox_tenant", current_tenant.get())
-        if writer or (reader != DEFAULT_TENANT and not RANDOM_UUID.fullmatch(task_id)):
+        reader = current_tenant.get()
+        meant = {reader, getattr(self._bound_results.get(task_id), "outbox_tenant", reader)}
+        if writer or (meant != {DEFAULT_TENANT} and not RANDOM_UUID.fullmatch(task_id)):
             owners = {writer, *(row.tenant_id for row in self.app.outbox.store.results.tasks([task_id], None))}
             if len(owners - {None}) > 1 or (writer and reader not in {writer, DEFAULT_TENANT}):
                 error = InvalidInputError(

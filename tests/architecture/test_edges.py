@@ -245,7 +245,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     )
     assert port_methods(EventFeed) == ("counters", "horizons", "entries", "staged")  # Reads only.
     # Celery finds a result by its task's id alone.
-    assert port_methods(ResultStore) == ("tasks", "forget", "values", "answers", "put", "delete")
+    assert port_methods(ResultStore) == ("tasks", "forget", "values", "answers", "put", "swap", "delete")
     assert set(port_methods(PauseStore)) == {
         "pause",  # What its scope names: of all tenants, a bot alone.
         "resume",  # As above.

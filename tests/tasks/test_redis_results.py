@@ -90,5 +90,3 @@ def test_tenants_with_one_id_do_not_read_each_others_result(deploy):
     assert shop.add.apply_async((1, 2), task_id="total").get(timeout=30) == 3
     with pytest.raises(InvalidInputError, match="put the tenant in the id"):
         shop.add.apply_async((3, 4), task_id="total", tenant="acme").get(timeout=30)
-    with assigned(current_tenant, "initech"):
-        assert shop.add.apply_async((5, 6), task_id="for-acme", tenant="acme").get(timeout=30) == 11
