@@ -7,9 +7,8 @@ import time
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from bson.datetime_ms import DatetimeMS
 from pymongo import UpdateOne
-from pymongo.errors import DuplicateKeyError, OperationFailure, PyMongoError
+from pymongo.errors import OperationFailure, PyMongoError
 
 from outbox_core.common.ids import ALL_TENANTS, is_id
 from outbox_core.common.limits import DONE_TTL
@@ -80,25 +79,15 @@ class MongoMaintenance:
         return self._cache_bytes
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
-        ticks = self._tolerant("ticks")
         ahead = int(interval.total_seconds() * 1000)
-        # $$NOW is the start time of the read. Another beat process may have recorded a tick since then.
+        # $$NOW is the start time of the command. Another beat process may have recorded a tick since then.
         reach = ahead + int(self._limits.op_timeout.total_seconds() * 1000)
+        # An invalid time does not sort between two dates. It counts as elapsed, because all tenants depend on the tick.
+        is_taken = {"$and": [{"$gt": ["$next_at", NOW]}, {"$lte": ["$next_at", {"$add": [NOW, reach]}]}]}
+        update = [{"$set": {"next_at": {"$cond": [is_taken, "$next_at", {"$add": [NOW, ahead]}]}}}]
         with translated():
-            found = ticks.find_one({"_id": name}, {"next_at": 1, "now": NOW, "latest": {"$add": [NOW, reach]}})
-            next_at = None if found is None else found.get("next_at")
-            # An invalid time counts as elapsed, because all tenants depend on this tick.
-            if found is not None and isinstance(next_at, datetime) and found["now"] < next_at <= found["latest"]:
-                return False
-            update = [{"$set": {"next_at": {"$add": [NOW, ahead]}}}]
-            if found is not None:
-                # A non-date value may not round-trip exactly, so match it by type.
-                read = next_at if isinstance(next_at, datetime | DatetimeMS) else {"$not": {"$type": "date"}}
-                return ticks.update_one({"_id": name, "next_at": read}, update).modified_count == 1
-            try:
-                return ticks.update_one({"_id": name, "next_at": None}, update, upsert=True).upserted_id is not None
-            except DuplicateKeyError:
-                return False
+            result = self._tolerant("ticks").update_one({"_id": name}, update, upsert=True)
+        return result.modified_count == 1 or result.upserted_id is not None
 
     def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
         query = {"undrained": True, "tenant_id": {"$gt": after}}

@@ -36,7 +36,7 @@ _log = logging.getLogger("outbox.repair")
 def dispatch_drains(store: Store, runtime: Runtime) -> int:
     """Send a hint for each undrained tenant, even one with no subscriptions (E16), and return the count.
 
-    A duplicate tick from another beat costs one read.
+    A duplicate tick from another beat costs one command.
     """
     if not store.maintenance.tick_due("drain", runtime.limits.drain_tick * TICK_SHARE):
         return 0
@@ -57,7 +57,7 @@ def dispatch_slices(store: Store, runtime: Runtime) -> int:
     """Send a hint for each tenant with due effects, even one with no subscriptions (E16), and return the count.
 
     Also unblocks ordered effects, resumes effects whose pause was lifted (O09) and fires schedules. A duplicate tick
-    from another beat costs one read.
+    from another beat costs one command.
     """
     if not store.maintenance.tick_due("sweep", runtime.limits.sweep_tick * TICK_SHARE):
         return 0

@@ -159,14 +159,14 @@ def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_last(countin
         return spent(harness, lambda: dispatch_slices(harness.store, runtime))
 
     sweep()
-    # The tick's read and its write, three looks for due work, what was lifted, and the idle limiters.
-    assert sweep() == 7
+    # The tick, three looks for due work, what was lifted, and the idle limiters.
+    assert sweep() == 6
     for scope in (TENANT, BOT, Scope(PauseKind.SUBSCRIPTION, ACME, "s")):
         harness.store.pauses.pause(scope, said())
-    assert sweep() == 7
+    assert sweep() == 6
 
 
-@pytest.mark.parametrize(("events", "sweep_commands"), [(1, 9), (30, 10), (300, 10)])
+@pytest.mark.parametrize(("events", "sweep_commands"), [(1, 8), (30, 9), (300, 9)])
 def test_the_backlog_of_a_paused_tenant_costs_a_fixed_number_of_commands(
     counting_harness: MongoHarness, events: int, sweep_commands: int
 ) -> None:
@@ -182,8 +182,8 @@ def test_the_backlog_of_a_paused_tenant_costs_a_fixed_number_of_commands(
     dispatch_drains(harness.store, runtime)
     dispatch_slices(harness.store, runtime)
     harness.advance(runtime.limits.sweep_tick)
-    # The tick's read and write, the undrained tenants and that there are no more.
-    assert spent(harness, lambda: dispatch_drains(harness.store, runtime)) == 4
+    # The tick, the undrained tenants and that there are no more.
+    assert spent(harness, lambda: dispatch_drains(harness.store, runtime)) == 3
     # An idle sweep (6), the default queue (1, or 2 with a backlog) and named queues (1).
     assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == sweep_commands
     assert harness.acme.effects.counts() == {"pending": events}
