@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.model.workers import RECORD_INTERVAL, SILENT_AFTER, limit_fields
+from outbox_core.engine.mongo.client import compressed
 from outbox_core.engine.run.loop import REST_S, Loop
 from outbox_core.engine.run.revoked_runs import revoked_runs
 from outbox_core.errors import AccessDeniedError, OutboxError
@@ -142,7 +143,8 @@ class Oversight:
 
     def _record(self, report: WorkerReport) -> None:
         try:
-            self._workers.record(report)
+            with compressed():
+                self._workers.record(report)
         except AccessDeniedError as error:
             if not self._denied:
                 _log.warning("this worker is not listed for operators; run `outbox schema --roles`: %s", error)

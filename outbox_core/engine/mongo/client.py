@@ -8,6 +8,8 @@ from __future__ import annotations
 import logging
 import socket
 import sys
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
@@ -28,7 +30,7 @@ from outbox_core.engine.mongo.write_checks import checked_write
 from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
     from types import FrameType
 
     from pymongo.database import Database
@@ -90,6 +92,44 @@ def _require_listener(address: tuple[str, int]) -> None:
             return
 
 
+_is_compressed = ContextVar("is_compressed", default=False)
+
+
+@contextmanager
+def compressed() -> Iterator[None]:
+    """Compress the block's commands and their replies, unless the URL sets `compressors`.
+
+    Use it for the periodic commands, which are all of an idle worker's traffic. Other commands are not compressed,
+    because storing and reading large arguments would take several times as long.
+    """
+    token = _is_compressed.set(True)
+    try:
+        yield
+    finally:
+        _is_compressed.reset(token)
+
+
+class _CompressingClient(JoiningClient):
+    """Uses the compression that a connection has negotiated only within `compressed`. The server replies in kind."""
+
+    @contextmanager
+    def _checkout(self, *args: Any) -> Iterator[Any]:  # type: ignore[override]  # noqa: ANN401 - the driver's
+        with super()._checkout(*args) as connection:
+            yield self._with_compression(connection)
+
+    @contextmanager
+    def _conn_from_server(self, *args: Any) -> Iterator[Any]:  # type: ignore[override]  # noqa: ANN401 - as above
+        """Later versions of the driver, such as 4.20, do not call `_checkout` for reads."""
+        with super()._conn_from_server(*args) as (connection, read_preference):
+            yield self._with_compression(connection), read_preference
+
+    @staticmethod
+    def _with_compression(connection: Any) -> object:  # noqa: ANN401 - as above
+        negotiated = vars(connection).setdefault("outbox_compression", connection.compression_context)
+        connection.compression_context = negotiated if _is_compressed.get() else None
+        return connection
+
+
 def connect(
     url: str,
     db_name: str,
@@ -112,7 +152,8 @@ def connect(
     try:
         with translated():
             given = _known_options(url)
-            client = JoiningClient(
+            client_class = JoiningClient if "compressors" in given else _CompressingClient
+            client = client_class(
                 url,
                 connect=False,  # Most pool processes never send a command.
                 timeoutMS=timeout_ms,
@@ -134,6 +175,7 @@ def _defaults(given: Mapping[str, Any], timeout_ms: int, least_pool: int) -> dic
     """Return the options that apply unless the URL sets them."""
     defaults = {
         "appname": "outbox",
+        "compressors": "zlib",
         "serverSelectionTimeoutMS": timeout_ms,
         "connectTimeoutMS": timeout_ms,
         "uuidRepresentation": "standard",  # For the application's own documents in the outbox's transactions.
@@ -159,7 +201,8 @@ def database_of(client: MongoClient[Any], db_name: str) -> Database[dict[str, An
 
     Its reads join no transaction by themselves.
     """
-    get_database = partial(MongoClient.get_database, client) if type(client) is JoiningClient else client.get_database
+    is_own = issubclass(type(client), JoiningClient)
+    get_database = partial(MongoClient.get_database, client) if is_own else client.get_database
     return get_database(
         db_name, codec_options=CODEC, read_concern=MAJORITY, write_concern=DURABLE, read_preference=Primary()
     )

@@ -44,6 +44,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import effect_label
 from outbox_core.engine.model.effect import Claim
 from outbox_core.engine.model.leases import MAX_OVERDUE
+from outbox_core.engine.mongo.client import compressed
 from outbox_core.engine.run.loop import Loop
 from outbox_core.engine.settle.held import ClaimStatus
 
@@ -121,7 +122,8 @@ class Recovery:
         runtime = self._runtime
         earlier, self._writes = self._writes, {}  # An error restarts every series.
         read_at = runtime.clock.monotonic()
-        leases = self._leases.overdue(runtime.limits.effect_lease / 2)
+        with compressed():
+            leases = self._leases.overdue(runtime.limits.effect_lease / 2)
         if len(leases) < MAX_OVERDUE:
             for job in self._held.take_reclaimed({lease.held for lease in leases}, read_at):
                 self.on_lost(job)

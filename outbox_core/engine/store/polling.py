@@ -29,7 +29,7 @@ from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue, queue_prefixes
 from outbox_core.engine.model.workers import PEER_FOR
-from outbox_core.engine.mongo.client import estimated_now
+from outbox_core.engine.mongo.client import compressed, estimated_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.pauses.store.pauses_codec import IS_OVER, PAUSES, scopes_of
 from outbox_core.engine.store.effects_codec import REVOCATIONS, revocation_times
@@ -145,7 +145,7 @@ class Polling:
     def _read(self, pipeline: Stages) -> Mapping[str, list[dict[str, Any]]]:
         """Run the poll's pipeline, and return the documents grouped by the part of it that has produced them."""
         found = defaultdict(list)
-        with translated():
+        with translated(), compressed():
             for document in self._effects.aggregate(pipeline, hint="due", batchSize=_BATCH):
                 found[document.get("source", _EFFECTS)].append(document)
         return found
@@ -157,7 +157,7 @@ class Polling:
         """
         until = estimated_now(self._database) - patience
         query = {"state": _PENDING, "queue": in_queues(queues), "not_before": {"$gte": FIRST_DATE, "$lte": until}}
-        with translated():
+        with translated(), compressed():
             return self._effects.find_one(query, ["_id"], hint="due") is not None
 
     def poll_rest(
@@ -334,12 +334,11 @@ def _older(moment: object, age: timedelta) -> dict[str, Any]:
 
 def _union(collection: str, stages: Stages, source: str = "") -> dict[str, Any]:
     """Return a stage that appends the results of `stages`, each marked with the `source` by which `_read` groups it."""
-    return {
-        "$unionWith": {
-            "coll": collection,
-            "pipeline": [*stages, {"$set": {"source": {"$literal": source or collection}}}],
-        }
-    }
+    mark = {"source": source or collection}
+    ((name, fields),) = stages[-1].items()
+    can_mark = name in {"$project", "$set"}  # A further stage makes every poll larger.
+    marked = [*stages[:-1], {name: {**fields, **mark}}] if can_mark else [*stages, {"$set": mark}]
+    return {"$unionWith": {"coll": collection, "pipeline": marked}}
 
 
 def _any_effect(query: Mapping[str, Any], source: str) -> dict[str, Any]:

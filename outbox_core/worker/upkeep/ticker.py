@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.admin.pausing import end_timed_pauses
 from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE
+from outbox_core.engine.mongo.client import compressed
 from outbox_core.engine.run.loop import POLL_S, Loop
 from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.tasks.running.stopping import end_lately_revoked
@@ -138,7 +139,7 @@ class Ticker:
             end_timed_pauses(self._outbox.store, self._outbox.runtime)
         for tick in self._ticks.values():
             if self._is_due(tick):
-                with suppress(OutboxError):  # It has been logged.
+                with suppress(OutboxError), compressed():  # The error has been logged.
                     tick.run()
         if self._passes:
             with suppress(OutboxError):
