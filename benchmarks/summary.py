@@ -139,9 +139,10 @@ _SQL = (
     Row("Commit to start, tuned peer, ms", "sql-start", _figures("commit_ms/outbox", f"commit_ms/{_TUNED}"), LOWER),
 )
 _STEPS = (
-    _beside_dbos("Prefork pool, default DBOS", "outbox", "dbos"),
-    _beside_dbos("Prefork pool, tuned DBOS", "outbox", "dbos-tuned"),
-    _beside_dbos("Thread pool, tuned DBOS", "outbox-threads", "dbos-tuned"),
+    _beside_dbos("2 processes, default DBOS", "outbox", "dbos"),
+    _beside_dbos("2 processes, tuned DBOS", "outbox", "dbos-tuned"),
+    _beside_dbos("32 processes, tuned DBOS", "outbox-32", "dbos-tuned"),
+    _beside_dbos("64 threads, tuned DBOS", "outbox-threads", "dbos-tuned"),
 )
 _LONG = (
     _long("kB to and from MongoDB for a wait, after 200 results of 20 KB", "kb"),

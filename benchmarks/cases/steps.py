@@ -161,14 +161,14 @@ def _delay_ms(system: Pool, workload: Workload, mode: str) -> float:
 
 
 def beside_dbos(bench: Bench) -> Outcome:
-    """Run a backlog of workflows of five no-op steps on two processes, until the store reports that all are done.
+    """Run a backlog of workflows of five no-op steps, until the store reports that all are done.
 
-    The outbox's calls are one batch, and DBOS's are one transaction. `outbox` is a prefork pool, which runs two tasks
-    at a time, and `outbox-threads` is two workers of 16 threads. `dbos` has a queue with default settings. `dbos-tuned`
-    polls every 50 ms instead of every second, and runs at most 16 workflows per process. PostgreSQL has `fsync` and
-    `synchronous_commit` on. The target compares `outbox` with the faster DBOS.
+    The outbox's calls are one batch, and DBOS's are one transaction. `outbox` is a prefork pool of two processes,
+    `outbox-32` one of 32, and `outbox-threads` one worker of 64 threads. `dbos` is two processes with default settings.
+    `dbos-tuned` is one process that runs 48 workflows on 12 connections, and polls every 20 ms instead of every second.
+    PostgreSQL has `fsync` and `synchronous_commit` on. The target compares `outbox-threads` with the faster DBOS.
     """
-    return _beside(bench, dbos.VARIANTS, bench.size(1_000, 100), warm_up_jobs=100)
+    return _beside(bench, dbos.VARIANTS, bench.size(1_500, 100), warm_up_jobs=bench.size(750, 100))
 
 
 def beside_temporal(bench: Bench) -> Outcome:
@@ -192,10 +192,11 @@ def beside_temporal(bench: Bench) -> Outcome:
 def _beside(bench: Bench, variants: Sequence[Peer], jobs: int, *, warm_up_jobs: int, caveat: str = "") -> Outcome:
     with (
         _deployment(bench, 2) as prefork,
-        _deployment(bench, 16, 16, kind="threads") as threads,
+        _deployment(bench, 32) as large,
+        _deployment(bench, 64, kind="threads") as threads,
         Field(bench, variants, 2) as peers,
     ):
-        ours = {"outbox": prefork, "outbox-threads": threads}
+        ours = {"outbox": prefork, "outbox-32": large, "outbox-threads": threads}
         work: dict[str, Callable[[int], float]] = {name: partial(_workflow_rate, one) for name, one in ours.items()}
         work |= {name: partial(_peer_rate, one) for name, one in peers.running.items()}
         for warm_up in work.values():
@@ -204,7 +205,8 @@ def _beside(bench: Bench, variants: Sequence[Peer], jobs: int, *, warm_up_jobs: 
         if any(len(one.records("finished")) != one.sent for one in ours.values()):
             raise RuntimeError("a workflow was repeated without a crash")
         peers.check()
-    against = {name: ratios(found["outbox"], values) for name, values in found.items() if name not in peers.failed}
+    fastest = found["outbox-threads"]
+    against = {name: ratios(fastest, values) for name, values in found.items() if name not in peers.failed}
     figures: dict[str, Any] = {"rates": _documents({name: Spread.of(found[name]) for name in against})}
     if not peers.failed:
         figures["ratio"] = min(against[peer.name].median for peer in variants)
@@ -213,10 +215,8 @@ def _beside(bench: Bench, variants: Sequence[Peer], jobs: int, *, warm_up_jobs: 
     notes += {f"{peer.prepare(bench.cache).version}." for peer in variants if peer.name in against}
     if caveat:
         notes.append(caveat)
-    columns = ("contestant", "workflows/s", "outbox / contestant")
-    return Outcome(
-        figures, [Table(f"{jobs:,} workflows of {STEPS} steps, 2 processes", columns, rows, " ".join(notes))]
-    )
+    columns = ("contestant", "workflows/s", "outbox-threads / contestant")
+    return Outcome(figures, [Table(f"{jobs:,} workflows of {STEPS} steps", columns, rows, " ".join(notes))])
 
 
 def _workflow_rate(system: Pool, jobs: int) -> float:

@@ -150,10 +150,10 @@ USES = (
     Uses("pymongo.synchronous.mongo_client:MongoClient", "_after_fork _checkout _get_topology _select_server"),
     Uses("pymongo.asynchronous.mongo_client:AsyncMongoClient", "_retryable_write"),
     Uses("pymongo.synchronous.mongo_client:MongoClient", "_retry_internal _retryable_read _retryable_write"),
-    Uses("pymongo.synchronous.mongo_client:MongoClient", "_conn_for_reads", "_topology"),
+    Uses("pymongo.synchronous.mongo_client:MongoClient", "_conn_for_reads _conn_from_server", "_topology"),
     Uses("pymongo.synchronous.mongo_client:MongoClient", "_get_bound_session", since="4.17"),
     Uses("pymongo.synchronous.mongo_client:MongoClient", in_code="is_run_command", since="4.17"),
-    Uses("pymongo.synchronous.pool:Connection", in_code="supports_sessions"),
+    Uses("pymongo.synchronous.pool:Connection", in_code="supports_sessions compression_context"),
     # Django and SQL
     Uses("asyncpg.connection:Connection", "_addr _params", if_loaded=True),
     Uses("django.db.backends.base.base:BaseDatabaseWrapper", "run_and_clear_commit_hooks", if_loaded=True),

@@ -11,6 +11,7 @@ import contextlib
 import socket
 import struct
 import threading
+import zlib
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -30,6 +31,7 @@ OUTBOX = b"outbox"
 """The name by which the product's own connections are told; b"" is every connection, the set's own included."""
 
 _HEADER = struct.Struct("<iiii")
+_OP_COMPRESSED = 2012
 _OP_MSG = 2013
 _COMMAND_AT = _HEADER.size + 4 + 1 + 4 + 1
 """Where the first key of a command stands: after the header, the flags, the section's kind, a length and a type."""
@@ -295,6 +297,8 @@ class Proxy:
 
 def _command(message: bytes) -> str:
     """Return the name of the command that a message asks for, "" where it is none that we read."""
+    if _HEADER.unpack_from(message)[3] == _OP_COMPRESSED:
+        message = message[:12] + message[16:20] + zlib.decompress(message[25:])
     if _HEADER.unpack_from(message)[3] != _OP_MSG or message[_HEADER.size + 4] != 0:
         return ""
     return message[_COMMAND_AT : message.index(b"\0", _COMMAND_AT)].decode("utf-8", "replace")

@@ -1,10 +1,12 @@
 """Tasks with steps. Importing this module adds them to the app in the deployment's `tasks.py`."""
 
 import asyncio
+import os
 import time
 
 from celery import shared_task
 
+from outbox_core.engine.mongo.shared_writes import write_elsewhere
 from tests.tasks.shop import note
 
 
@@ -56,3 +58,13 @@ def parent(self, child):
 def _insert(transaction, task_id):
     transaction.database["written"].insert_one({"task": task_id}, session=transaction.session)
     return "second"
+
+
+@shared_task(name="many_steps", bind=True)
+def many_steps(self, count):
+    return sum(self.step.run("add", _noted_number, self, number) for number in range(count))
+
+
+def _noted_number(task, number):
+    note(task, [number, os.getpid(), write_elsewhere.get() is not None])
+    return number

@@ -23,9 +23,11 @@ _HOME = Path(__file__).parent
 class Dbos(Peer):
     """Worker processes that take workflows from one queue and run them in threads."""
 
-    def __init__(self, name: str, **queue: float) -> None:
-        """`queue` has the options of `DBOS.register_queue`."""
+    def __init__(self, name: str, processes: int = 0, connections: int | None = None, **queue: float) -> None:
+        """`processes` overrides the case's number. `queue` has the options of `DBOS.register_queue`."""
         super().__init__(name, _HOME)
+        self._processes = processes
+        self._connections = connections
         self._queue = queue
 
     def _facts(self) -> Facts:
@@ -37,13 +39,17 @@ class Dbos(Peer):
         )
 
     def _settings(self) -> Mapping[str, str]:
-        return {"BENCH_QUEUE": json.dumps(self._queue)}
+        return {"BENCH_QUEUE": json.dumps(self._queue), "BENCH_CONNECTIONS": json.dumps(self._connections)}
 
     def _server(self, folder: Path) -> Postgres:
         return Postgres(folder)
 
     def _workers(self, processes: int) -> Sequence[Sequence[str]]:
-        return [(str(_HOME / "worker.py"),)] * processes
+        return [(str(_HOME / "worker.py"),)] * (self._processes or processes)
 
 
-VARIANTS = (Dbos("dbos"), Dbos("dbos-tuned", polling_interval_sec=0.05, worker_concurrency=16))
+VARIANTS = (
+    Dbos("dbos"),
+    Dbos("dbos-tuned", processes=1, connections=12, polling_interval_sec=0.02, worker_concurrency=48),
+)
+"""The second has the fastest settings that were found for two cores."""

@@ -27,7 +27,9 @@ def workflow(number: int) -> None:
 
 def launch(*, listen: bool) -> None:
     """Create the schema and the queue if they are missing. Each process has its own id, or it would recover others."""
-    DBOS(config={"name": NAME, "system_database_url": url(), "executor_id": str(os.getpid()), "enable_otlp": False})
+    config = {"name": NAME, "system_database_url": url(), "executor_id": str(os.getpid()), "enable_otlp": False}
+    config |= {"sys_db_pool_size": json.loads(os.environ["BENCH_CONNECTIONS"]), "log_level": "ERROR"}
+    DBOS(config=config)
     if not listen:
         DBOS.listen_queues([])
     DBOS.launch()

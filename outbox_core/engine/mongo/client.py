@@ -109,27 +109,6 @@ def compressed() -> Iterator[None]:
         _is_compressed.reset(token)
 
 
-class _CompressingClient(JoiningClient):
-    """Uses the compression that a connection has negotiated only within `compressed`. The server replies in kind."""
-
-    @contextmanager
-    def _checkout(self, *args: Any) -> Iterator[Any]:  # type: ignore[override]  # noqa: ANN401 - the driver's
-        with super()._checkout(*args) as connection:
-            yield self._with_compression(connection)
-
-    @contextmanager
-    def _conn_from_server(self, *args: Any) -> Iterator[Any]:  # type: ignore[override]  # noqa: ANN401 - as above
-        """Later versions of the driver, such as 4.20, do not call `_checkout` for reads."""
-        with super()._conn_from_server(*args) as (connection, read_preference):
-            yield self._with_compression(connection), read_preference
-
-    @staticmethod
-    def _with_compression(connection: Any) -> object:  # noqa: ANN401 - as above
-        negotiated = vars(connection).setdefault("outbox_compression", connection.compression_context)
-        connection.compression_context = negotiated if _is_compressed.get() else None
-        return connection
-
-
 def connect(
     url: str,
     db_name: str,
@@ -152,8 +131,7 @@ def connect(
     try:
         with translated():
             given = _known_options(url)
-            client_class = JoiningClient if "compressors" in given else _CompressingClient
-            client = client_class(
+            client = JoiningClient(
                 url,
                 connect=False,  # Most pool processes never send a command.
                 timeoutMS=timeout_ms,
@@ -165,6 +143,8 @@ def connect(
     except (ValueError, OSError, ConfigurationError) as error:  # An invalid port, option or TLS file.
         raise ConfigurationError(f"OUTBOX_MONGO_URL: {' '.join(str(error).split())}") from None
     client.around_write = checked_write
+    if "compressors" not in given:
+        client.should_compress = _is_compressed.get
     if is_default:
         client.before_selecting = partial(_require_listener, parse_uri(url)["nodelist"][0])
     _warn_if_ignored(client.get_default_database(db_name).name, db_name)
@@ -201,8 +181,7 @@ def database_of(client: MongoClient[Any], db_name: str) -> Database[dict[str, An
 
     Its reads join no transaction by themselves.
     """
-    is_own = issubclass(type(client), JoiningClient)
-    get_database = partial(MongoClient.get_database, client) if is_own else client.get_database
+    get_database = partial(MongoClient.get_database, client) if type(client) is JoiningClient else client.get_database
     return get_database(
         db_name, codec_options=CODEC, read_concern=MAJORITY, write_concern=DURABLE, read_preference=Primary()
     )

@@ -41,6 +41,8 @@ class Client(MongoClient[dict[str, Any]]):
     """Called before each server selection."""
     around_write: Callable[[Client, object, str, Callable[[], Any]], Any] | None = None
     """Makes each write. It gets the client, the session, the name of the operation, and a function that writes."""
+    should_compress: Callable[[], bool] | None = None
+    """Decides for each command whether to use the negotiated compression. The server replies in kind."""
     _inherited: tuple[object, ...] = ()
 
     def _get_topology(self) -> Any:
@@ -107,7 +109,19 @@ class Client(MongoClient[dict[str, Any]]):
         with super()._checkout(server, session) as connection:
             if server.description.is_writable and not getattr(connection, "supports_sessions", True):
                 raise AutoReconnect("the connection was opened before the server was ready")
-            yield connection
+            yield self._with_compression(connection)
+
+    @contextmanager
+    def _conn_from_server(self, *args: Any) -> Iterator[Any]:  # type: ignore[override]
+        """Later versions of the driver, such as 4.20, do not call `_checkout` for reads."""
+        with super()._conn_from_server(*args) as (connection, read_preference):
+            yield self._with_compression(connection), read_preference
+
+    def _with_compression(self, connection: Any) -> Any:
+        if self.should_compress is not None:
+            negotiated = vars(connection).setdefault("outbox_compression", connection.compression_context)
+            connection.compression_context = negotiated if self.should_compress() else None
+        return connection
 
     def _after_fork(self) -> None:
         """Keep the parent's topology alive: gevent's monkey patch fails on the dead weak proxies to it."""

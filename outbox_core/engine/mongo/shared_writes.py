@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -35,6 +36,9 @@ MAX_MEMBER_BYTES = MAX_GROUP_BYTES // MAX_MEMBERS
 PATIENCE_S = 0.01
 """How long a group waits for the previous one, which may be slow because of a lock or the distance to MongoDB."""
 
+write_elsewhere: ContextVar[Callable[[Update], bool] | None] = ContextVar("outbox_write_elsewhere", default=None)
+"""Passes an update to a process that has others to group it with, and returns whether it has matched there."""
+
 
 @dataclass
 class _Group:
@@ -57,6 +61,10 @@ class SharedWrites:
 
         The update must be safe to repeat.
         """
+        if (send := write_elsewhere.get()) is not None:
+            if not send(update):
+                write_alone()
+            return
         own = _Group((id(documents.database.client), documents.database.name))
         try:
             with self._lock:

@@ -356,11 +356,13 @@ class Installation:
             refuse_to_start(problem, self.settings.library_check)
 
     def _on_worker_init(self, worker: Any) -> None:
+        from outbox_core.engine.store.effects_codec import EFFECTS
         from outbox_core.worker.celery.forking import free_locks_after_fork
         from outbox_core.worker.celery.health import HealthFile
         from outbox_core.worker.celery.internals.app import hide_own_tasks
         from outbox_core.worker.celery.runs import PoolProcesses, pool_processes
         from outbox_core.worker.celery.start_checks import check_worker
+        from outbox_core.worker.celery.step_writes import StepWrites, step_writes
 
         if worker.app is not self.app or is_in_memory(self.app):
             return
@@ -379,6 +381,7 @@ class Installation:
         self.app.steps["consumer"].add("outbox_core.worker.celery.step:DispatcherStep")
         self._ensure_schema()
         pool_processes[worker.hostname] = PoolProcesses()
+        step_writes[worker.hostname] = StepWrites(lambda: self.app.outbox.store.database[EFFECTS])
         if self.dedicated_queues is None:
             self._consume_ticks()
         # Otherwise each pool process copies the pages of the imported modules when it collects garbage.
@@ -490,9 +493,11 @@ class Installation:
 
     def _on_shutdown(self, worker: Any) -> None:
         from outbox_core.worker.celery.runs import pool_processes
+        from outbox_core.worker.celery.step_writes import step_writes
 
         if worker.app is self.app and (processes := pool_processes.pop(worker.hostname, None)):
             processes.close()
+            step_writes.pop(worker.hostname).close()
             set_exit_code(worker, self._token)
 
     def _flush(self, _sender: object) -> None:

@@ -9,7 +9,7 @@ import pickle
 import signal
 import threading
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -19,6 +19,7 @@ from billiard.common import EX_SOFTWARE, TERM_SIGNAL
 
 from outbox_core.common.django_threads import closing_connections
 from outbox_core.engine.model.cancellation import Cancellation, current_cancellation
+from outbox_core.engine.mongo.shared_writes import write_elsewhere
 from outbox_core.engine.run.jobs import run_effect
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import ConfigurationError, OutboxError, TransientError
@@ -27,6 +28,7 @@ from outbox_core.tasks.running.handler import Exchange, current_exchange
 from outbox_core.tasks.running.logs import is_prefork_process
 from outbox_core.tasks.sending.received import Received, store_received
 from outbox_core.worker.celery.runs import pool_processes, runs
+from outbox_core.worker.celery.step_writes import step_writes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -95,8 +97,13 @@ class Reply:
     failure: bytes | None = None
 
 
-def run_job(hostname: str, job: Job, headers: Mapping[str, Any], start_by: float) -> Reply | None:
-    """Run one effect. Returns None without running it if the monotonic clock has passed `start_by`."""
+def run_job(
+    hostname: str, job: Job, headers: Mapping[str, Any], start_by: float, *, has_company: bool = False
+) -> Reply | None:
+    """Run one effect. Returns None without running it if the monotonic clock has passed `start_by`.
+
+    With `has_company`, its steps are written by the main process.
+    """
     if job.clock.monotonic() > start_by:
         return None
     own_runs = runs.get()
@@ -106,8 +113,10 @@ def run_job(hostname: str, job: Job, headers: Mapping[str, Any], start_by: float
         job.cancellation.end_process = partial(os._exit, EX_SOFTWARE)
         if processes := pool_processes.get(hostname):
             own_runs.start_answering(processes.registrations)
+    writes = step_writes.get(hostname) if has_company else None
     with (
         own_runs.running(job),
+        assigned(write_elsewhere, writes.send) if writes else nullcontext(),
         _deferring_sigterm,
         assigned(current_exchange, exchange),
         assigned(current_cancellation, job.cancellation),

@@ -12,7 +12,7 @@ import pickle
 import signal
 import time
 from contextlib import suppress
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -36,6 +36,7 @@ from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.serialization import without_object_ids
 from outbox_core.worker.celery.internals.pool import RequestHooks, accepting_process, set_time_limits
 from outbox_core.worker.celery.pool_process import Reply, confirm_sigterm, run_call, run_job
+from outbox_core.worker.celery.step_writes import BUSY_PROCESSES, step_writes
 from outbox_core.worker.celery.stopping import CANCEL_GRACE_S, TERMINATE_GRACE_S, has_crashed
 
 if TYPE_CHECKING:
@@ -304,7 +305,11 @@ class EffectRequest(OutboxRequest):
         headers = dict(self.request_dict)
         for name in _NOT_HEADERS:
             headers.pop(name, None)
-        return run_job, (self.work, headers, self.start_by)
+        args = (self.work, headers, self.start_by)
+        if self.feeder.has_processes and len(self.feeder.requests()) >= BUSY_PROCESSES:
+            step_writes[self.hostname].serve()
+            return partial(run_job, has_company=True), args
+        return run_job, args
 
     def finish_early(self, result: Result) -> None:
         """Give the dispatcher a result that the pool has not delivered yet. Any thread may call this."""

@@ -3,15 +3,17 @@
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
 from outbox_core.engine.model.effect import Claim
 from outbox_core.engine.mongo import shared_writes as module
+from outbox_core.engine.run.running import assigned
 from outbox_core.engine.store.effects_codec import decode_effect
 from outbox_core.engine.workflows.steps import RevokedError, StepKind, StoredStep
 from outbox_core.errors import ClaimLostError
+from outbox_core.worker.celery.step_writes import StepWrites
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until
 
@@ -129,6 +131,38 @@ def test_a_large_step_and_a_group_do_not_wait_for_a_write_that_hangs(company, po
     finally:
         release.set()
     assert company.stored == ["ann", "bob"]
+
+
+@pytest.fixture
+def through_main(company):
+    """Let this thread write as a process of a busy prefork pool does."""
+    with closing(StepWrites(lambda: company.effects)) as writes, assigned(module.write_elsewhere, writes.send):
+        writes.serve()
+        yield writes
+
+
+@pytest.mark.usefixtures("through_main")
+def test_a_pool_process_learns_its_own_outcome_from_the_main_process(company, monkeypatch):
+    company.change("ann", claim_id="another")
+    with pytest.raises(ClaimLostError):
+        company.record("ann")
+    monkeypatch.setattr(type(company.outbox.tenant("bob").effects), "_write_in_run", pytest.fail)
+    company.record("bob")
+    assert company.stored == ["bob"]
+
+
+def test_an_interrupted_pool_process_leaves_no_write_or_answer_behind(company, through_main, monkeypatch):
+    def interrupted(_main):
+        raise SystemExit
+
+    with monkeypatch.context() as patched:
+        patched.setattr(through_main, "_answer", interrupted)
+        with pytest.raises(SystemExit):
+            company.record("ann")
+    assert company.stored == ["ann"]
+    company.change("bob", claim_id="another")
+    with pytest.raises(ClaimLostError):
+        company.record("bob")
 
 
 @pytest.mark.long

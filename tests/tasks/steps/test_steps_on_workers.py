@@ -1,5 +1,7 @@
 """Steps on real workers with default settings, and without beat."""
 
+import os
+import signal
 import threading
 from contextlib import contextmanager
 
@@ -51,6 +53,21 @@ def test_time_limits_apply_to_each_run_and_not_to_waits(shop):
     with pytest.raises(SoftTimeLimitExceeded):
         beyond.get(30)
     assert [shop.row(result)["claims"] for result in (within, beyond)] == [3, 2]
+
+
+def test_a_busy_prefork_pool_shares_writes_although_members_are_killed_revoked_and_interrupted(shop):
+    killed, revoked, *others = [send(shop, "many_steps", 400, tenant=f"t{number % 3}") for number in range(11)]
+    interrupted = send(shop, "many_steps", 40_000, soft_time_limit=2)
+    shop.worker("-c12")
+    wait_until(lambda: any(is_shared for *_, is_shared in shop.notes(others[-1])), 60)
+    wait_until(lambda: shop.notes(killed))
+    os.kill(shop.notes(killed)[0][1], signal.SIGKILL)
+    revoked.revoke()
+    assert [result.get(120) for result in (killed, *others)] == [sum(range(400))] * 10
+    assert [len(shop.notes(result)) for result in others] == [400] * 9
+    assert len(shop.notes(killed)) <= 401
+    assert isinstance(revoked.get(30, propagate=False), TaskRevokedError)
+    assert isinstance(interrupted.get(30, propagate=False), SoftTimeLimitExceeded)
 
 
 def test_the_hard_time_limit_ends_a_resumed_run(shop):
