@@ -178,7 +178,7 @@ class NoReplyYetError(OutboxError):
     """No reply came before the timeout of `ask`. Ask again with its `signal_id`."""
 
     task_id = ""
-    """The call that has the signal. It is "" while a signal to a signature waits for a call."""
+    """The call that has the signal, if any."""
     signal_id = ""
 
 

@@ -101,7 +101,7 @@ class OutboxTest:
     ```
 
     `bots` is a mapping of ids to functions, or a list of `@bot` functions; `projectors` is the same by kind. Both
-    default to everything registered. Pass `outbox`, a full `Outbox`, to the code under test. Retries have no jitter.
+    default to everything registered. Pass `outbox` to the code under test. Retries have no jitter.
 
     For durable tasks, use `with OutboxTest(app=app)`: in the block, the app's outbox and results are in memory.
     A call in a SQL transaction is written to PostgreSQL, and reaches the kit if that transaction commits. So does
@@ -109,11 +109,10 @@ class OutboxTest:
 
     With `async with`, async tasks use the running loop. Await the methods that run tasks or move the clock.
 
-    `tenant` is the tenant of the kit's own `publish` and `subscribe`. Without an app, `allow` exempts checks.
+    `tenant` applies to the kit's own `publish` and `subscribe`. Without an app, `allow` exempts checks.
 
     The kit's clock begins at `start`. In the block, `datetime.now()` and `time.time()` show that clock, which needs the
-    extra `testing`. They do not with `real_clock=False`, or if the test already controls the time with freezegun or
-    time-machine.
+    extra `testing`. They do not with `real_clock=False`, or if the test uses freezegun or time-machine.
     """
 
     def __init__(  # noqa: PLR0913 - each is an optional keyword

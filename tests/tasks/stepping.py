@@ -66,5 +66,5 @@ def many_steps(self, count):
 
 
 def _noted_number(task, number):
-    note(task, [number, os.getpid(), write_elsewhere.get() is not None])
+    note(task, {"pid": os.getpid(), "is_shared": write_elsewhere.get() is not None})
     return number

@@ -52,7 +52,7 @@ class AskMethods(SignalMethods):
         signal_id: Id | None = None,
         tenant: Id | None = None,
     ) -> Any:
-        """Send a signal like `signal`, and return the value that the workflow passes to `self.step.reply`.
+        """Send a signal like `signal`, and return the value of `self.step.reply`.
 
         Raises AskRefusedError, CallEndedError or NoReplyYetError. It cannot be used in a transaction.
         """
@@ -78,7 +78,7 @@ class AskMethods(SignalMethods):
         signal_id: Id | None = None,
         tenant: Id | None = None,
     ) -> Any:
-        """Like `ask`, without blocking the event loop. It occupies no thread while it waits."""
+        """Like `ask`, without blocking the event loop. It occupies no thread."""
         question = _Question(self, task_id, timeout, signal_id, tenant)
         await self._in_thread(lambda _session: question.send(name, value), None)
         if await self._asettle_in_test():

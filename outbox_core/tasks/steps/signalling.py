@@ -65,16 +65,13 @@ class SignalMethods(OutboxBase):
         outbox.signal(result.id, "approved", "ada")
         ```
 
-        A repeated `signal_id` adds nothing. `tenant` is needed if several have this task id, or if a named tenant's
-        task signals an id that another named tenant has chosen. Raises EffectNotFoundError for an unknown task, and
-        CallEndedError for one that has ended or closed its inbox.
+        A repeated `signal_id` adds nothing. `tenant` is needed if several have this task id, or for another named
+        tenant's chosen id. Raises EffectNotFoundError, or CallEndedError if the task has ended or closed its inbox.
 
-        In place of the id, pass the signature of a task with `unique_until="finished"`. The signal then goes to the
-        unfinished or failed call with that unique key, or else starts a call.
+        The signature of a task with `unique_until="finished"` stands for its call, which is started if necessary.
 
-        Returns True if the task has this signal, and False if a different one with its `signal_id` came first.
-        Returns None if that is not known, as for a new signal in a transaction. When a task sends a signal to a call
-        that is being cancelled, it gets False instead of the error.
+        Returns True if the task has this signal, False if a different one with its `signal_id` came first, and None if
+        that is unknown, as in a transaction. A task that signals a call which is being cancelled gets False.
         """
         return self._signal(target_of(task_id, tenant), name, value, signal_id, tenant, session)
 

@@ -139,6 +139,7 @@ def through_main(company):
     with closing(StepWrites(lambda: company.effects)) as writes, assigned(module.write_elsewhere, writes.send):
         writes.serve()
         yield writes
+        writes._idle.get().clear()  # As if the process had exited.
 
 
 @pytest.mark.usefixtures("through_main")

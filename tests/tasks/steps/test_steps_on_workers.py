@@ -59,13 +59,17 @@ def test_a_busy_prefork_pool_shares_writes_although_members_are_killed_revoked_a
     killed, revoked, *others = [send(shop, "many_steps", 400, tenant=f"t{number % 3}") for number in range(11)]
     interrupted = send(shop, "many_steps", 40_000, soft_time_limit=2)
     shop.worker("-c12")
-    wait_until(lambda: any(is_shared for *_, is_shared in shop.notes(others[-1])), 60)
-    wait_until(lambda: shop.notes(killed))
-    os.kill(shop.notes(killed)[0][1], signal.SIGKILL)
+
+    def steps(result):
+        return [note for note in shop.notes(result) if isinstance(note, dict)]
+
+    wait_until(lambda: sum(any(step["is_shared"] for step in steps(result)) for result in others) > 1, 60)
+    wait_until(lambda: steps(killed))
+    os.kill(steps(killed)[0]["pid"], signal.SIGKILL)
     revoked.revoke()
     assert [result.get(120) for result in (killed, *others)] == [sum(range(400))] * 10
-    assert [len(shop.notes(result)) for result in others] == [400] * 9
-    assert len(shop.notes(killed)) <= 401
+    assert [len(steps(result)) for result in others] == [400] * 9
+    assert len(steps(killed)) <= 401
     assert isinstance(revoked.get(30, propagate=False), TaskRevokedError)
     assert isinstance(interrupted.get(30, propagate=False), SoftTimeLimitExceeded)
 
