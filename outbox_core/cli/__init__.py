@@ -16,35 +16,36 @@ from outbox_core.common.scanning import showing_scans
 from outbox_core.common.terminal import report_error, say
 from outbox_core.errors import OutboxError
 
+# Each command has its module and the first line of its docstring. Importing them all would make `--help` slow.
 _TASK_COMMANDS = {
-    "tasks": "outbox_core.cli.tasks:tasks",
-    "schedules": "outbox_core.cli.schedules:schedules",
-    "limits": "outbox_core.cli.limits:limits",
-    "dev": "outbox_core.cli.dev:dev",
-    "schema": "outbox_core.cli.deployment:schema",
-    "doctor": "outbox_core.cli.deployment:doctor",
-    "probe": "outbox_core.cli.probe:probe",
-    "metrics": "outbox_core.cli.monitoring:metrics",
-    "restored": "outbox_core.cli.deployment:restored",
-    "erase-tenant": "outbox_core.cli.erasing:erase_tenant",
+    "tasks": ("tasks", "See, search, retry, cancel and pause durable tasks."),
+    "schedules": ("schedules", "List, pause, resume and run periodic tasks."),
+    "limits": ("limits", "List, change and hold rate and concurrency limits."),
+    "dev": ("dev", "Run MongoDB, Redis and Celery locally for development."),
+    "schema": ("deployment", "Create or update collections, tables and indexes."),
+    "doctor": ("deployment", "Check the deployment and suggest fixes."),
+    "probe": ("probe", "Check the worker or beat in this container."),
+    "metrics": ("monitoring", "Serve Prometheus metrics for all tenants."),
+    "restored": ("deployment", "Set aside a restored backup's unfinished work for review."),
+    "erase-tenant": ("erasing", "Delete all of a tenant's data."),
 }
 _EVENT_COMMANDS = {
-    "events": "outbox_core.cli.events:events",
-    "subscriptions": "outbox_core.cli.subscriptions:subscriptions",
-    "explain": "outbox_core.cli.explain:explain",
-    "pause": "outbox_core.cli.pausing:pause",
-    "resume": "outbox_core.cli.pausing:resume",
-    "paused": "outbox_core.cli.pausing:paused",
-    "stats": "outbox_core.cli.monitoring:stats",
-    "ingest": "outbox_core.cli.ingest:ingest",
-    "consumers": "outbox_core.cli.consumers:consumers",
+    "events": ("events", "List, search and erase events."),
+    "subscriptions": ("subscriptions", "Manage which events run which tasks."),
+    "explain": ("explain", "Explain why a task did or did not run."),
+    "pause": ("pausing", "Pause work, such as that of a tenant or subscription."),
+    "resume": ("pausing", "Resume work, such as that of a tenant or subscription."),
+    "paused": ("pausing", "List active pauses."),
+    "stats": ("monitoring", "Show a tenant's backlog and progress."),
+    "ingest": ("ingest", "Import GitHub webhook deliveries or CloudEvents."),
+    "consumers": ("consumers", "Manage consumers of deletions and restores."),
 }
 _BOT_COMMANDS = {
-    "effects": "outbox_core.cli.effects:effects",
-    "dead": "outbox_core.cli.dead:dead",
-    "audit": "outbox_core.cli.audit:audit",
-    "boards": "outbox_core.cli.boards:boards",
-    "cards": "outbox_core.cli.boards:cards",
+    "effects": ("effects", "List, show and cancel effects (queued and finished jobs)."),
+    "dead": ("dead", "Inspect, replay and discard failed work (dead letters)."),
+    "audit": ("audit", "Check for missing or modified events and effects."),
+    "boards": ("boards", "Manage boards and their columns."),
+    "cards": ("boards", "Manage the cards on a board."),
 }
 _SECTIONS = {
     "Commands": _TASK_COMMANDS,
@@ -71,19 +72,18 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands in sections, beginning with those for tasks."""
-        for title, names in _SECTIONS.items():
-            commands = {name: self.get_command(ctx, name) for name in names}
+        del ctx
+        for title, commands in _SECTIONS.items():
             with formatter.section(title):
-                formatter.write_dl([(name, one.get_short_help_str(64)) for name, one in commands.items() if one])
+                formatter.write_dl([(name, summary) for name, (_module, summary) in commands.items()])
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import and return a command, or None if the name is unknown."""
         del ctx
-        target = _COMMANDS.get(cmd_name)
-        if target is None:
+        if cmd_name not in _COMMANDS:
             return None
-        module, _, attribute = target.partition(":")
-        command: click.Command = getattr(importlib.import_module(module), attribute)
+        module = importlib.import_module(f"outbox_core.cli.{_COMMANDS[cmd_name][0]}")
+        command: click.Command = getattr(module, cmd_name.replace("-", "_"))
         return command
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

@@ -60,6 +60,21 @@ def test_every_commands_help_describes_its_json_within_80_columns(words: list[st
     assert [line for line in out.splitlines() if len(line) > 80] == []
 
 
+def test_the_help_of_the_group_has_each_commands_own_summary() -> None:
+    rows = [line.split(maxsplit=1) for line in run("--help")[1].splitlines()]
+    context = click.Context(outbox)
+    for name in outbox.list_commands(context):
+        command = outbox.get_command(context, name)
+        assert [command.name, command.get_short_help_str(64)] in rows
+
+
+def test_the_help_of_the_group_imports_no_command() -> None:
+    code = "import sys, outbox_core.cli as cli; cli.outbox(['--help'], standalone_mode=False); print(*sys.modules)"
+    words = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
+    assert "outbox_core.cli" in words
+    assert [word for word in words if word.startswith(("outbox_core.cli.", "celery.", "pymongo."))] == []
+
+
 def test_the_help_of_the_group_lists_the_exit_codes() -> None:
     code, out, _ = run("--help")
     assert code == 0
