@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _ROUND_S = 0.05
 _ROUND_S_PER_READ = 0.002
-"""Rounds are this far apart for each waiting read, and at most `_ROUND_S`, so that a lone caller is not delayed."""
+"""Rounds are this far apart for each further waiting read, and at most `_ROUND_S`. A lone caller is not delayed."""
 _SPARE_ROUNDS = 4
 """A round is two commands. After a quiet time, this many rounds may follow each other more closely."""
 
@@ -136,7 +136,8 @@ class ResultPoller:
                 if wait_s > 0:
                     self._changed.wait(wait_s)
                     continue
-                self._paced_until = max(self._paced_until, now) + min(len(self._reads) * _ROUND_S_PER_READ, _ROUND_S)
+                gap_s = min((len(self._reads) - 1) * _ROUND_S_PER_READ, _ROUND_S)
+                self._paced_until = max(self._paced_until, now) + gap_s
                 due = []
                 while self._reads and self._reads[0].at <= now:
                     due.append(heapq.heappop(self._reads))
@@ -147,9 +148,10 @@ class ResultPoller:
     def _serve(self, reads: Sequence[_Read]) -> None:
         try:
             fetched = Fetched(self._store_of())
-            fetched.tasks(task_id for one in reads for task_id in one.needs.task_ids)
-            fetched.values(key for one in reads for key in one.needs.keys)
-            fetched.answers(key for one in reads for key in one.needs.asked)
+            if len(reads) > 1:  # A lone read fetches only what it uses, which is one command for a finished call.
+                fetched.tasks(task_id for one in reads for task_id in one.needs.task_ids)
+                fetched.values(key for one in reads for key in one.needs.keys)
+                fetched.answers(key for one in reads for key in one.needs.asked)
         except Exception as error:  # noqa: BLE001 - each waiter gets it
             for one in reads:
                 one.future.set_exception(error)

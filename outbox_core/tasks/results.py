@@ -12,8 +12,8 @@ from collections import defaultdict
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import datetime, timedelta
-from functools import partial, wraps
-from itertools import filterfalse
+from functools import cache, partial, wraps
+from itertools import filterfalse, islice
 from typing import TYPE_CHECKING, Any
 
 from celery import states
@@ -37,7 +37,7 @@ from outbox_core.engine.workflows.ending import STORE_RESULT
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.display import BASE64
-from outbox_core.tasks.internals import KeyValueHooks
+from outbox_core.tasks.internals import KeyValueHooks, is_awaited
 from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
 from outbox_core.tasks.serialization import read_fields
 from outbox_core.tasks.sql.merged import read_receipts
@@ -71,6 +71,9 @@ _WITHOUT_RESULT = {DropReason.IGNORED.value: states.IGNORED, DropReason.REPLACED
 revoking_results: ContextVar[Sequence[Any]] = ContextVar("outbox_revoking_results", default=())
 """The results whose `revoke` is calling `control.revoke`."""
 
+_asked_members: ContextVar[_Members | None] = ContextVar("outbox_asked_members", default=None)
+"""The members of the group whose `ready`, or a similar method, is reading their states."""
+
 
 class OutboxBackend(KeyValueHooks):
     """Reports the stored state of a durable task, and keeps Celery's usual values for everything else.
@@ -85,6 +88,10 @@ class OutboxBackend(KeyValueHooks):
     supports_autoexpire = True
     supports_result_compression = True
     tenant: str | None = None
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        _extend_result_sets()
 
     def for_tenant(self, tenant: object) -> OutboxBackend:
         """Return a backend that reads only this tenant's tasks, for ids that several tenants use."""
@@ -203,7 +210,8 @@ class OutboxBackend(KeyValueHooks):
         """Return the state and result of a task."""
         task_id = as_id(task_id)
         with self._outbox._limited_waits():  # noqa: SLF001 - it is not for applications
-            return self._read([task_id])[task_id]
+            members = _asked_members.get()
+            return self._read([task_id], members and members.fetched_for(self, task_id))[task_id]
 
     def task_result_exists(self, task_id: Any) -> bool:
         """Return whether a task has a state other than PENDING."""
@@ -405,6 +413,45 @@ class _Wait:
                 _Wait._warned_at = real_monotonic()
                 _logger.warning("results cannot be read, still waiting: %s", error)
             return {}
+
+
+class _Members:
+    """Fetches a group's members ahead, while Celery asks for their states one by one.
+
+    The portions grow, because `ready` stops at the first member that has not finished.
+    """
+
+    def __init__(self, results: Iterable[Any]) -> None:
+        self._unread = (as_id(one.id) for one in results if is_awaited(one))
+        self._fetched: dict[tuple[object, str], Fetched] = {}
+        self._portion = 1
+
+    def fetched_for(self, backend: OutboxBackend, task_id: str) -> Fetched:
+        """Return the portion that has a task. It serves each id once, so that a callback cannot read a stale state."""
+        if (backend.app, task_id) not in self._fetched:
+            task_ids = {task_id, *islice(self._unread, self._portion)}
+            self._portion *= 10
+            fetched = Fetched(backend._store)  # noqa: SLF001 - it is part of the backend
+            if not all(map(_is_final, rows := fetched.tasks(task_ids))) or len(rows) < len(task_ids):
+                fetched.values([*map(backend.get_key_for_task, task_ids), *map(receipt_key, task_ids)])
+            self._fetched |= {(backend.app, one): fetched for one in task_ids}
+        return self._fetched.pop((backend.app, task_id))
+
+
+@cache
+def _extend_result_sets() -> None:
+    """Let every group read its members together. Celery gives a backend no hook for that."""
+
+    def reading_ahead(original: Callable[[Any], object]) -> Callable[[Any], object]:
+        @wraps(original)
+        def ask(group: Any) -> object:
+            with assigned(_asked_members, _Members(group.results)):
+                return original(group)
+
+        return ask
+
+    for name in ("ready", "waiting", "successful", "failed", "completed_count"):
+        setattr(ResultSet, name, reading_ahead(getattr(ResultSet, name)))
 
 
 def bind_to_tenant(result: Any, tenant_id: str) -> None:

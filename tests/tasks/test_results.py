@@ -66,6 +66,68 @@ def test_the_result_is_in_the_document_and_appears_only_with_the_outcome(shop, t
     assert row(shop, result)["claims"] == 1
 
 
+@pytest.fixture
+def reads(shop, monkeypatch):
+    """The number of ids or keys in each read of the store."""
+    sizes = []
+    store = type(shop.app.outbox.store.results)
+    for method in (store.tasks, store.values):
+
+        def read(self, wanted, *args, original=method, **options):
+            sizes.append(len(wanted))
+            return original(self, wanted, *args, **options)
+
+        monkeypatch.setattr(store, method.__name__, read)
+    return sizes
+
+
+def test_getting_a_finished_result_takes_one_read(shop, reads):
+    result = shop.value.delay("one")
+    shop.work()
+    reads.clear()
+    result.get(1)
+    assert reads == [1]
+
+
+@pytest.mark.parametrize(
+    ("method", "before", "after"),
+    [
+        ("ready", False, True),
+        ("waiting", True, False),
+        ("successful", False, False),
+        ("failed", False, True),
+        ("completed_count", 0, 11),
+    ],
+)
+def test_a_group_reads_the_states_of_its_members_together(shop, reads, method, before, after):
+    shop.broken.add("11")
+    ask = getattr(group(shop.value.s(str(number)) for number in range(12)).delay(), method)
+    reads.clear()
+    assert ask() == before
+    assert len(reads) <= 6
+    shop.work()
+    reads.clear()
+    assert ask() == after
+    assert reads == [1, 10, 1]
+
+
+def test_a_group_whose_first_member_waits_is_not_read_any_further(shop, reads):
+    result = group(shop.value.s(str(number)) for number in range(12)).delay()
+    reads.clear()
+    assert not result.ready()
+    assert reads == [1, 2]
+
+
+def test_members_that_are_read_together_keep_their_tenants(shop):
+    members = [shop.value.apply_async((name,), task_id="same", tenant=name) for name in ("acme", "globex")]
+    shop.broken.add("globex")
+    shop.work("acme")
+    shop.work("globex")
+    result = shop.app.GroupResult("all", [shop.app.AsyncResult("unknown"), *members])
+    assert result.completed_count() == 1
+    assert [one.state for one in result.results] == [states.PENDING, states.SUCCESS, states.FAILURE]
+
+
 def test_a_failure_is_raised_and_a_replay_replaces_it(shop):
     shop.broken.add("mail")
     result = (shop.value.s("mail") | shop.value.s("next") | shop.plain.s("last")).delay()
