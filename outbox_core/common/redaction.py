@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from functools import lru_cache, partial
 from itertools import chain, repeat
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, quote_plus
 
 if TYPE_CHECKING:
@@ -28,13 +28,17 @@ _PASSWORD_WITHOUT_HOST = re.compile(rf"""(://[\w.%~+-]{{1,200}}+:){_NOT_A_PORT}[
 _SIGNING_SECRET = re.compile(r"whsec_[A-Za-z0-9+/=]{8,}", re.ASCII)
 _SENSITIVE_WORDS = ("passw", "secret", "token", "authorization", "credential", "cookie")
 _SENSITIVE = "|".join((*_SENSITIVE_WORDS, "(?<![a-z])pwd", "(?:api|access|private).?key"))
-_MARKERS = (*_SENSITIVE_WORDS, "pwd", "key", "bearer ", "://", "whsec_")
+_NAME_MARKERS = (*_SENSITIVE_WORDS, "pwd", "key")
+_MARKERS = (*_NAME_MARKERS, "bearer ", "://", "whsec_")
 """Every pattern needs one of these, in any case."""
 
 MAY_HAVE_SECRET = rf"{_SENSITIVE}|://|whsec_|bearer "
 """Matches, ignoring case, the JSON in which `redact_value` may hide more than a registered secret."""
 
 _SENSITIVE_KEY = re.compile(_SENSITIVE, re.IGNORECASE)
+_ESCAPED_LETTER = re.compile(r"\\u(?:00[4-7]|01[37]|212)")
+"""Matches JSON's escapes of the ASCII letters, and of the four others that equal one if case is ignored."""
+
 _COUNT_KEY = re.compile(r"tokens|token.?(?:count|limit)", re.IGNORECASE)
 _HEADER_NAME = re.compile(r"[\w-]{0,40}(?:authorization|cookie|api.?key|-token)", re.IGNORECASE)
 _QUOTED = r"""b?'(?:[^'\\\n]|\\.)*+'|b?"(?:[^"\\\n]|\\.)*+\""""
@@ -42,8 +46,9 @@ _ESCAPED = r"""\\"[^"\n]*+\""""
 _NESTED = r"\[[^\[\]\n]*+\]|\{[^{}\n]*+\}"
 _UNCLOSED = r"""['"][^\s,:)\]}][^'"\n]*+$"""
 _BARE = r"""[^\s,;&'"()\[\]{}]++(?:\([^\s()]*+\)[^\s,;&'"()\[\]{}]++)*+"""
+_SECRET_NAME = re.compile(rf"""(?:{_SENSITIVE})[\w-]{{0,40}}+(?:=(?!=)|\\?['"]: ?)""", re.IGNORECASE)
 _NAMED_SECRET = re.compile(
-    rf"""((?:{_SENSITIVE})[\w-]{{0,40}}+(?:=(?!=)|\\?['"]: ?))({_QUOTED}|{_ESCAPED}|{_NESTED}|{_UNCLOSED}|{_BARE})""",
+    rf"""({_SECRET_NAME.pattern})({_QUOTED}|{_ESCAPED}|{_NESTED}|{_UNCLOSED}|{_BARE})""",
     re.IGNORECASE,
 )
 """`password=x`, or `'password': 'x'`. A bare colon does not count, because it also follows `InvalidTokenError`."""
@@ -57,6 +62,7 @@ _SOURCE_LINE = re.compile(r'  File "[^\n]*", line \d+, in [^\n]*\n[ |]*    [^\n]
 _LONGEST_TEXT = 50_000
 _KEPT_START = 20_000
 _KEPT_END = 10_000
+_LEADING_CHARS = 1_000
 _CUT_TOKEN = re.compile(r"(?:Bearer |whsec_)\S{0,16}\Z", re.IGNORECASE)
 _CUT_CREDENTIALS = re.compile(r"""(?<=://)[^\s/?#"'@]{1,400}+\Z""")
 _LONGEST_CUT_TOKEN = len("Bearer ") + 16
@@ -154,7 +160,8 @@ def redact_text(text: str, hidden: Iterable[str] = ()) -> str:
         return _redact_all(text)
     # Only the values that were removed above can span lines, so no secret is split at a line break.
     _, line_break, last_lines = text[-_KEPT_END:].partition("\n")
-    return f"{_redact_start(text)}… (shortened from {len(text):,} characters){line_break}{_redact_all(last_lines)}"
+    start = _redact_start(text[: _cut_outside_named_values(text)])
+    return f"{start}… (shortened from {len(text):,} characters){line_break}{_redact_all(last_lines)}"
 
 
 def may_have_secret(text: str, hidden: Iterable[str]) -> bool:
@@ -199,9 +206,8 @@ def _without_registered(text: str) -> str:
 
 
 def _redact_start(text: str) -> str:
-    """Return the redacted start of a long text. It omits any secret that the cut has made unrecognizable."""
-    cut = _cut_outside_named_values(text)
-    start = _redact_all(text[:cut])
+    """Redact the start of a longer text. This omits any secret that the cut has made unrecognizable."""
+    start = _redact_all(text)
     last_word_at = max(map(start.rfind, " \n\"'")) + 1
     before_url, _, _ = start[last_word_at:].partition("://")
     return _CUT_TOKEN.sub("", start[:last_word_at] + before_url)
@@ -297,9 +303,18 @@ def hidden_values(args: Sequence[object], kwargs: object, parameters: Sequence[s
         elif isinstance(value, Mapping | list | tuple) and id(value) not in seen:
             seen.add(id(value))
             items = value.items() if isinstance(value, Mapping) else _named_items(value)
-            waiting += [(item, is_hidden or is_secret(name, item)) for name, item in items]
+            for name, item in items:
+                if (is_item_hidden := is_hidden or is_secret(name, item)) or type(item) not in _SCALARS:
+                    waiting.append((item, is_item_hidden))
     found |= {encode(value, errors="replace") for value in found for encode in _URL_ENCODERS}
     return sorted(found, key=len, reverse=True)
+
+
+def may_name_secret(text: str) -> bool:
+    """Return False if `hidden_values` would find nothing in this JSON. That is much quicker than decoding it."""
+    if not text.isascii() or _ESCAPED_LETTER.search(text):
+        return True
+    return any(map(text.lower().__contains__, _NAME_MARKERS))
 
 
 def _has_no_secret_name(args: Sequence[object], kwargs: object, parameters: Sequence[str]) -> bool:
@@ -327,6 +342,25 @@ def redact_value(value: object, key: object = "", within: tuple[int, ...] = ()) 
     if isinstance(value, list | tuple):
         return [redact_value(item, name, within) for name, item in _named_items(value)]
     return value
+
+
+def leading_part(value: Any, room: int = _LEADING_CHARS) -> tuple[Any, int]:  # noqa: ANN401 - any JSON
+    """Return the start of a JSON value that fills about `room` characters, and the room that is left.
+
+    Redacting it hides what redacting the whole value hides there: every item keeps its name, and a long string is
+    redacted as it is cut. A string with a named secret in its start stays whole, as that value can end anywhere.
+    """
+    if isinstance(value, str):
+        start = _without_registered(value)[:_LEADING_CHARS] if len(value) > _LEADING_CHARS else ""
+        return _redact_start(start) if start and not _SECRET_NAME.search(start) else value, room - len(value)
+    if not isinstance(value, dict | list):
+        return value, room
+    kept = {}
+    for name, item in value.items() if isinstance(value, dict) else enumerate(value):
+        if room <= 0:
+            break
+        kept[name], room = leading_part(item, room - len(f'"{name}": '))
+    return kept if isinstance(value, dict) else list(kept.values()), room
 
 
 def safe_repr(text: str) -> str:

@@ -91,6 +91,11 @@ def _with_run_times(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 def call_for_display(effect: StoredEffect) -> dict[str, Any]:
     """Return the `args` and `kwargs` of a stored call without secrets, and its other fields as they are."""
+    return without_secrets(unredacted_call(effect))
+
+
+def unredacted_call(effect: StoredEffect) -> dict[str, Any]:
+    """Return a stored call with its arguments in the order in which they are shown. They still have their secrets."""
     call = read_message(effect.message)
     if not effect.has_message and effect.event_fields is not None:
         call["kwargs"] = {**effect.event_fields, "event": effect.event_id}
@@ -100,7 +105,7 @@ def call_for_display(effect: StoredEffect) -> dict[str, Any]:
         args[-1:] = [_HIDDEN]
     if effect.has_origin or effect.is_match:
         call |= _with_events_first(args, call.get("kwargs"))
-    return without_secrets(call)
+    return call
 
 
 def charges_for_display(effect: StoredEffect) -> list[ShownCharge]:

@@ -7,12 +7,20 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import encodable
-from outbox_core.common.redaction import hidden_values, redact, redact_value, without_values
-from outbox_core.engine.model.call_messages import read_message
+from outbox_core.common.redaction import (
+    hidden_values,
+    leading_part,
+    may_name_secret,
+    redact,
+    redact_value,
+    start_of_cut_secret,
+    without_values,
+)
+from outbox_core.engine.model.call_messages import ENCODED, read_message
 from outbox_core.engine.model.states import SUSPEND
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Mapping
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
@@ -49,9 +57,14 @@ def hidden_in(call: Mapping[str, Any]) -> list[str]:
     return hidden_values(args if isinstance(args, list) else [], call.get("kwargs"), parameters_of(call))
 
 
+def hidden_in_message(message: str) -> list[str]:
+    """Like `hidden_in`, for a call that has not been decoded."""
+    return hidden_in(read_message(message)) if ENCODED in message or may_name_secret(message) else []
+
+
 def hidden_in_task(effect: StoredEffect) -> list[str]:
     """Return the values of a stored task's secret arguments and steps."""
-    hidden = hidden_in(read_message(effect.message))
+    hidden = hidden_in_message(effect.message)
     for step in effect.steps.values():
         if step.value:
             hidden += hidden_in_step(step.name, step.value)
@@ -63,6 +76,8 @@ def hidden_in_task(effect: StoredEffect) -> list[str]:
 
 def hidden_in_step(name: object, stored: object) -> list[str]:
     """Return the secrets in a step's stored value. The step's name counts as the value's key."""
+    if ENCODED not in (text := f"{name} {stored}") and not may_name_secret(text):
+        return []
     return hidden_values([read_message(stored).get("args")], None, [str(name)])
 
 
@@ -80,6 +95,17 @@ def one_line(text: str) -> str:
     """Return text as one short line. It is redacted first, because a cut secret is not recognized."""
     line = " ".join(encodable(redact(text)).split())
     return line if len(line) <= _MAX_LINE_CHARS else line[: _MAX_LINE_CHARS - 1] + "…"
+
+
+def leading_line(value: object, redacted_text: Callable[[Any], str]) -> str:
+    """Return `one_line(redacted_text(value))`. Of a large value, only the start is redacted if that fills the line."""
+    start, room = leading_part(value)
+    if room <= 0:
+        text = redacted_text(start).rstrip('"]}')
+        line = one_line(text[: start_of_cut_secret(text, ())])
+        if len(line) == _MAX_LINE_CHARS and line.endswith("…"):
+            return line
+    return one_line(redacted_text(value))
 
 
 def json_text(value: object, indent: int | None = None) -> str:

@@ -13,8 +13,15 @@ from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import LAUNCH, TASK
 from outbox_core.engine.model.outcomes import DISCARDED
 from outbox_core.engine.workflows.steps import StepKind
-from outbox_core.operations.masking import call_for_display, without_secrets
-from outbox_core.tasks.display import first_step_time, hidden_in, json_text, one_line, parameters_of
+from outbox_core.operations.masking import call_for_display, unredacted_call, without_secrets
+from outbox_core.tasks.display import (
+    first_step_time,
+    hidden_in_message,
+    json_text,
+    leading_line,
+    one_line,
+    parameters_of,
+)
 from outbox_core.tasks.scan import UNKNOWN_PLACE
 from outbox_core.tasks.states import TaskState, task_state
 
@@ -137,7 +144,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
     # The attempt that made a task fail was not followed by a retry.
     had_failed = state is TaskState.FAILED or effect.outcome == DISCARDED
     retried_attempts = effect.attempts - 1 if had_failed else effect.attempts
-    call = call_for_display(effect)
+    call = unredacted_call(effect)
     has_error = state in {TaskState.FAILED, TaskState.RAISED, TaskState.RETRYING}
     has_error |= had_failed and bool(effect.undone_by)  # Nobody may have seen it before the task was cancelled.
     return StoredTask(
@@ -147,7 +154,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
         name=effect.name or kind,
         queue=effect.queue.label(default_queue),
         state=state,
-        arguments=one_line(call_text(call)),
+        arguments=_arguments_line(call),
         retries=effect.retries + max(0, retried_attempts),
         error=one_line(error_text(effect, effect.last_error)) if has_error else "",
         worker=effect.claimed_by,
@@ -174,6 +181,14 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
         tags=read_tags(effect.tag_entries),
         continued=effect.is_continued,
     )
+
+
+def _arguments_line(call: Mapping[str, Any]) -> str:
+    """Return the arguments of an `unredacted_call` as one short line without secrets."""
+    if isinstance(call.get("args"), str):  # The parentheses of an `argsrepr` are recognized only as a pair.
+        return one_line(call_text(without_secrets(call)))
+    arguments = {name: call.get(name) for name in ("args", "kwargs")}
+    return leading_line(arguments, lambda part: call_text(without_secrets({**call, "kwargs": None, **part})))
 
 
 class _Times(NamedTuple):
@@ -240,7 +255,7 @@ def _root_id(effect: StoredEffect, call: Mapping[str, Any]) -> str:
 
 def error_text(effect: StoredEffect, text: str) -> str:
     """Return an effect's error, traceback or log without secrets. An earlier release may have stored them."""
-    return redact_text(text, hidden_in(read_message(effect.message)))
+    return redact_text(text, hidden_in_message(effect.message))
 
 
 def arguments_text(effect: StoredEffect) -> str:

@@ -14,7 +14,7 @@ from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.operations.explain.steps import describe_steps
 from outbox_core.operations.tasks.latest_steps import secrets_of
 from outbox_core.operations.tasks.lookup import find_task
-from outbox_core.tasks.display import hidden_in, hides_arguments, json_text, one_line
+from outbox_core.tasks.display import hidden_in_message, hides_arguments, json_text, one_line
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ def _reported(effect: StoredEffect, value: StoredValue | None) -> str:
         return ""
     if info is None or hides_arguments(effect):
         return one_line(state)
-    return one_line(without_values(f"{state} {_as_text(info)}", hidden_in(read_message(effect.message))))
+    return one_line(without_values(f"{state} {_as_text(info)}", hidden_in_message(effect.message)))
 
 
 def _last_step(effect: StoredEffect) -> str:
