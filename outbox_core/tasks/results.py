@@ -211,7 +211,7 @@ class OutboxBackend(KeyValueHooks):
         task_id = as_id(task_id)
         with self._outbox._limited_waits():  # noqa: SLF001 - it is not for applications
             members = _asked_members.get()
-            return self._read([task_id], members and members.fetched_for(self, task_id))[task_id]
+            return self._read([task_id], members.fetched_for(self, task_id) if members else None)[task_id]
 
     def task_result_exists(self, task_id: Any) -> bool:
         """Return whether a task has a state other than PENDING."""
