@@ -63,11 +63,13 @@ def hidden_in_message(message: str) -> list[str]:
 
 
 def hidden_in_task(effect: StoredEffect) -> list[str]:
-    """Return the values of a stored task's secret arguments and steps."""
+    """Return the values of a stored task's secret arguments, signals and steps."""
     hidden = hidden_in_message(effect.message)
     for step in effect.steps.values():
         if step.value:
             hidden += hidden_in_step(step.name, step.value)
+    for signal in effect.signals.values():
+        hidden += hidden_in_step(signal.name, f'{{"args": [{signal.value}]}}')
     for undo in effect.undos:
         if undo.result:
             hidden += hidden_in_step(undo.name, undo.result)

@@ -167,6 +167,11 @@ class StepEntry:
         return stored_count(self.document, "number")
 
     @property
+    def reply_to(self) -> str:
+        """The id of the signal that it answers."""
+        return stored_text(self.document, "reply_to")
+
+    @property
     def began(self) -> datetime | None:
         """When it started."""
         return stored_time(self.document, "began")

@@ -51,6 +51,7 @@ def describe_steps(
     steps = earlier.later_steps(task)
     secrets = [*earlier.secrets, *hidden_in_task(task)] if steps else []
     signals = task.signals
+    asked = {signal.signal_id: signal.name for signal in signals.values()}
     until = task.done_at or now
     finished = []
     unreached = task.unreached_steps
@@ -58,7 +59,8 @@ def describe_steps(
     for position, step in steps.items():
         later_chars -= len(step.value)
         is_sized = later_chars > _REDACTED_CHARS and len(step.value) > _SHORT_CHARS
-        value = "" if hidden else f"({len(step.value):,} bytes)" if is_sized else _step_value(step, signals, secrets)
+        name = asked.get(step.reply_to, step.name)  # The reply to a signal such as "get token" is a secret too.
+        value = f"({len(step.value):,} bytes)" if is_sized else _step_value(step, name, signals, secrets)
         at = step.at
         if step.kind == StepKind.SLEEP:
             at = step.until
@@ -72,7 +74,7 @@ def describe_steps(
             label=_label(step),
             kind=one_line(step.kind),
             at=at,
-            value=value,
+            value="" if hidden else value,
             error=error,
             error_class=error_class,
             caught=step.caught,
@@ -143,14 +145,14 @@ def describe_patches(task: StoredEffect) -> dict[str, bool]:
     return {one_line(name): is_new for name, is_new in sorted(task.patches.items())}
 
 
-def _step_value(step: StepEntry, signals: Mapping[str, SignalEntry], secrets: Sequence[str]) -> str:
+def _step_value(step: StepEntry, name: str, signals: Mapping[str, SignalEntry], secrets: Sequence[str]) -> str:
     if step.signal_position is not None:
         signal = signals.get(step.signal_position)
         return _json_value(signal.value, signal.name, secrets) if signal else ""
     values = read_message(step.value).get("args")
     if step.kind == StepKind.RECEIVE or not (isinstance(values, list) and values):
         return ""
-    return _value_text(values[0], step.name, secrets)
+    return _value_text(values[0], name, secrets)
 
 
 def _note(step: StepEntry, signals: Mapping[str, SignalEntry]) -> str:

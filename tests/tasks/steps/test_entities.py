@@ -134,6 +134,23 @@ def test_operators_do_not_see_the_value_of_a_waiting_signal(carts, cli):
     assert "hunter2" not in shown
 
 
+def test_operators_do_not_see_the_secrets_in_replies(flows, cli):
+    def account(task):
+        task.step.reply(task.step.receive("next", ["get_token"]), "s3cr3t-reply")
+        signal = task.step.receive("next", ["set_password"])
+        task.step.reply(signal, error=f"{signal.value} is too weak")
+        task.step.run("complain", str, f"refused {signal.value}")
+
+    result = flows.flow(account).delay()
+    flows.app.outbox.signal(result.id, "get_token")
+    flows.app.outbox.signal(result.id, "set_password", "hunter2-hunter2")
+    flows.work()
+    shown = cli("tasks", "show", result.id) + str(cli("tasks", "show", result.id, "--json"))
+    assert "complain" in shown
+    assert "s3cr3t" not in shown
+    assert "hunter2" not in shown
+
+
 def test_signals_wait_in_order_for_a_call_that_has_closed_its_inbox(timed, kit):
     carts = Carts(timed, timeout=0, linger="1m")
     carts.add("tea")
