@@ -7,9 +7,10 @@ value, so every page is searched for secrets, once in each process.
 from __future__ import annotations
 
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import is_id, split_key
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.steps import NONE_EARLIER, EarlierSteps
 from outbox_core.operations.tasks.lookup import with_all_steps
 from outbox_core.stores.codec.step_pages import listing_pages_from, values_in_page
@@ -21,8 +22,14 @@ if TYPE_CHECKING:
 
 SHOWN_STEPS = 2_000
 
+
+class _Searched(NamedTuple):
+    secrets: list[str]
+    may_have_call: bool
+
+
 _MAX_REMEMBERED_PAGES = 20_000
-_secrets_by_page: dict[str, list[str]] = {}
+_searched: dict[str, _Searched] = {}
 """A page of steps never changes, and Flower reads an unfinished task again every two seconds."""
 
 
@@ -41,12 +48,30 @@ def with_latest_steps(store: Store, task: StoredEffect) -> tuple[StoredEffect, E
 
 def secrets_of(store: Store, task: StoredEffect) -> list[str]:
     """Return the values of a task's secret arguments and steps, including the steps in pages."""
+    paged = (page.secrets for page in _searched_pages(store, task).values())
+    return list(dict.fromkeys(chain(hidden_in_task(task), *paged)))
+
+
+def with_all_calls(store: Store, task: StoredEffect) -> StoredEffect:
+    """Return a task with at least its steps of `step.call`, and with all of its steps unless it `is_long`."""
+    if is_long(task):
+        others = {page_id for page_id, page in _searched_pages(store, task).items() if not page.may_have_call}
+        task = listing_pages_from(task, 0, others)
+    return with_all_steps(store, task)
+
+
+def is_long(task: StoredEffect) -> bool:
+    """Return whether a task has more than SHOWN_STEPS steps. Its last step is never in a page."""
+    return any(position.isdecimal() and int(position) >= SHOWN_STEPS for position in task.steps)
+
+
+def _searched_pages(store: Store, task: StoredEffect) -> dict[str, _Searched]:
     tenant_id = split_key(task.effect_id)[0]
-    pages = {one.page_id: _secrets_by_page.get(one.page_id) for step in task.steps.values() for one in step.pages}
+    pages = {one.page_id: _searched.get(one.page_id) for step in task.steps.values() for one in step.pages}
     if (unread := [page_id for page_id, found in pages.items() if found is None]) and is_id(tenant_id):
-        if len(_secrets_by_page) > _MAX_REMEMBERED_PAGES:
-            _secrets_by_page.clear()
+        if len(_searched) > _MAX_REMEMBERED_PAGES:
+            _searched.clear()
         for page_id, text in store.tenant(tenant_id).effects.chunks(unread).items():
             secrets = [secret for name, value in values_in_page(text) for secret in hidden_in_step(name, value)]
-            pages[page_id] = _secrets_by_page[page_id] = secrets
-    return list(dict.fromkeys(chain(hidden_in_task(task), *filter(None, pages.values()))))
+            pages[page_id] = _searched[page_id] = _Searched(secrets, f'"{StepKind.CALL}"' in text)
+    return {page_id: found for page_id, found in pages.items() if found}

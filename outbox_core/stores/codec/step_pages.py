@@ -7,14 +7,17 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from outbox_core.engine.model.stored import StoredEffect
 
 
-def listing_pages_from(task: StoredEffect, start: int) -> StoredEffect:
-    """Return a copy of a task that lists only its paged steps from a position on."""
+def listing_pages_from(task: StoredEffect, start: int, without: Container[str] = ()) -> StoredEffect:
+    """Return a copy of a task that lists only its paged steps from a position on, `without` some pages."""
     steps = {}
     for position, step in task.steps.items():
-        ranges = [[one.page_id, max(one.first, start), one.last] for one in step.pages if one.last >= start]
+        kept = [one for one in step.pages if one.last >= start and one.page_id not in without]
+        ranges = [[one.page_id, max(one.first, start), one.last] for one in kept]
         steps[position] = {**step.document, "pages": ranges}
     return replace(task, document={**task.document, "steps": steps})
 

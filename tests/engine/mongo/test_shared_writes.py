@@ -9,6 +9,7 @@ import pytest
 
 from outbox_core.engine.model.effect import Claim
 from outbox_core.engine.mongo import shared_writes as module
+from outbox_core.engine.mongo.locks import LOCK_WAIT_S
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.store.effects_codec import decode_effect
 from outbox_core.engine.workflows.steps import RevokedError, StepKind, StoredStep
@@ -175,7 +176,7 @@ def test_a_locked_member_delays_the_others_only_briefly(app, pool, monkeypatch):
         stack.enter_context(session.start_transaction())
         company.change("ann", session, probed=True)
         futures = company.record_together(pool)
-        assert outcomes(futures[1:]) == [FINE, FINE]
+        assert [future.result(5 * LOCK_WAIT_S) for future in futures[1:]] == [None, None]
         assert company.stored == ["bob", "eve"]
     assert outcomes(futures) == [FINE] * 3
     assert company.stored == list(NAMES)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import StepKind
-from outbox_core.operations.tasks.latest_steps import SHOWN_STEPS
+from outbox_core.operations.tasks.latest_steps import is_long
 from outbox_core.operations.tasks.workflow.turns import turn_numbers
 from outbox_core.tasks.display import one_line
 
@@ -49,7 +49,7 @@ def _name_chords(caller: StoredEffect, chords: Mapping[str, Item], records: Reco
     calls = [step for step in steps if step.kind == StepKind.CALL and not _is_empty(step)]
     chord_ids = {call.chord_id for call in calls}
     starts = records.read_starts([one for one in chords if one not in chord_ids]) if "" in chord_ids else {}
-    labels = [label_of(step) for step in steps] if len(steps) <= SHOWN_STEPS else []  # Finding turns is slow.
+    labels = [] if is_long(caller) else [label_of(step) for step in steps]  # Finding turns is slow.
     turns = dict(zip(labels, turn_numbers(labels), strict=True))
     for number, call in enumerate(calls, 1):
         chord_id = call.chord_id or _started_by(call, calls, starts)

@@ -18,7 +18,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.chords import ChordState, end_task_id
 from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.errors import InvalidInputError
-from outbox_core.operations.tasks.lookup import with_all_steps
+from outbox_core.operations.tasks.latest_steps import with_all_calls
 from outbox_core.operations.tasks.undos import UNDO_FIELDS
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold
@@ -138,13 +138,13 @@ class Records:
             self._keep_details(task)
 
     def read_steps(self, task_ids: Sequence[str]) -> Iterator[StoredEffect]:
-        """Yield tasks with their steps, each only once. Few are read at a time, because results can be large."""
+        """Yield tasks with their calls, each only once. Few are read at a time, because results can be large."""
         unread = [task_id for task_id in task_ids if task_id not in self._with_steps]
         self._with_steps.update(unread)
         for start in range(0, len(unread), _CALLERS_AT_ONCE):
             some = unread[start : start + _CALLERS_AT_ONCE]
             for task in self._reads.tasks(self.tenant_id, some, ("_id", "event_id", "steps", "set_aside")):
-                yield with_all_steps(self._store, task)
+                yield with_all_calls(self._store, task)
 
     def read_starts(self, chord_ids: Sequence[str]) -> dict[str, datetime]:
         """Return when the first stored member of each chord was called."""
