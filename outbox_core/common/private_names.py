@@ -92,6 +92,7 @@ USES = (
     Uses("celery.backends.base:Backend", "_fail_chain", since="5.7"),
     Uses("celery.backends.base:KeyValueStoreBackend", "_forget _get_task_meta_for _store_result"),
     Uses("celery.backends.redis:RedisBackend", "_create_client _set ensure get set store_result", if_loaded=True),
+    Uses("celery.backends.base:Backend", in_code="_cache _pending_messages"),
     Uses("celery.result:AsyncResult", "_maybe_set_cache", "_cache"),
     # Celery's worker and beat
     Uses("celery.beat:Scheduler", "apply_async apply_entry tick"),

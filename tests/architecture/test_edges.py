@@ -86,6 +86,7 @@ NAMED_EDGES = {
     "outbox_core/webhook/secrets.py",
     "outbox_core/worker/celery/beat.py",
     "outbox_core/worker/celery/failed_start.py",
+    "outbox_core/worker/celery/step_writes.py",
     "outbox_core/worker/celery/feeder.py",
     "outbox_core/worker/celery/mailbox.py",  # Each transport has its own errors.
     "outbox_core/worker/celery/health.py",

@@ -44,8 +44,11 @@ class Dbos(Peer):
     def _server(self, folder: Path) -> Postgres:
         return Postgres(folder)
 
+    def _announcements(self, processes: int) -> int:
+        return self._processes or processes
+
     def _workers(self, processes: int) -> Sequence[Sequence[str]]:
-        return [(str(_HOME / "worker.py"),)] * (self._processes or processes)
+        return [(str(_HOME / "worker.py"),)] * self._announcements(processes)
 
 
 VARIANTS = (

@@ -21,8 +21,6 @@ from outbox_core.engine.mongo.shared_writes import shared_writes, write_all
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from pymongo.collection import Collection
-
     from outbox_core.engine.mongo.shared_writes import Update
 
 BUSY_PROCESSES = 8
@@ -34,7 +32,8 @@ _LONGEST_WRITE_S = 3 * LOCK_WAIT_S
 class StepWrites:
     """Create it in the main process, before the pool forks. A spawned process does not inherit it."""
 
-    def __init__(self, effects: Callable[[], Collection[Any]]) -> None:
+    def __init__(self, effects: Callable[[], Any]) -> None:
+        """`effects` returns the collection."""
         self._effects = effects
         self._main_pid = os.getpid()
         self._registered, self._registrations = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
