@@ -8,6 +8,7 @@ own update, and learns its own outcome or error.
 from __future__ import annotations
 
 import threading
+import time
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -47,6 +48,8 @@ class _Group:
     ended: threading.Event = field(default_factory=threading.Event)
     is_open: bool = True
     has_matched: bool = False
+    in_flight_until: float = 0
+    """Until when the server may still apply the updates, if their sender is interrupted."""
 
 
 class SharedWrites:
@@ -61,11 +64,9 @@ class SharedWrites:
 
         The update must be safe to repeat.
         """
-        if (send := write_elsewhere.get()) is not None:
-            if not send(update):
-                write_alone()
+        if (send := write_elsewhere.get()) is not None and send(update):
             return
-        own = _Group((id(documents.database.client), documents.database.name))
+        group = own = _Group((id(documents.database.client), documents.database.name))
         try:
             with self._lock:
                 last = self._last if self._last and self._last.collection == own.collection else None
@@ -79,12 +80,18 @@ class SharedWrites:
                 if len(own.updates) == 1:
                     write_alone()
                     return
+                own.in_flight_until = time.monotonic() + LOCK_WAIT_S
                 own.has_matched = write_all(documents, own.updates)
-        finally:  # A time limit can interrupt the first member, and must not leave the others waiting.
+                own.in_flight_until = 0
+            else:
+                group.ended.wait()
+        finally:  # A time limit can interrupt any member. It must not strand the others, or overtake its own update.
             own.is_open = False
             own.updates = []
             own.ended.set()
-        group.ended.wait()
+            group.ended.wait()
+            if group.in_flight_until:
+                time.sleep(max(group.in_flight_until - time.monotonic(), 0))
         if not group.has_matched:
             write_alone()
 

@@ -27,6 +27,8 @@ BUSY_PROCESSES = 8
 """With fewer runs than this, the detour costs more than the shared commands save."""
 
 _LONGEST_WRITE_S = 3 * LOCK_WAIT_S
+_DESCRIPTOR_SHARE = 0.75
+_STOP = b"x"
 
 
 class StepWrites:
@@ -40,7 +42,8 @@ class StepWrites:
         for end in (self._registered, self._registrations):
             end.settimeout(None)  # The application may have set a default.
         self._is_serving = False
-        self._idle = PerProcess[list[Connection]](list)
+        self._idle = PerProcess[list[Connection | None]](lambda: [None])
+        """The connection of a pool process while it is not in use, or None until it has one."""
 
     # In the main process
 
@@ -51,11 +54,17 @@ class StepWrites:
             self._is_serving = True
 
     def _accept(self) -> None:
+        """If descriptors or threads are scarce, close the connection, so that its process writes for itself."""
         with self._registered:
-            while descriptors := socket.recv_fds(self._registered, 1, 1)[1]:
-                os.set_inheritable(descriptors[0], False)
-                with suppress(RuntimeError):  # There are too many threads, and the connection is closed.
-                    in_background("writing steps", partial(self._write_for, Connection(descriptors[0])))
+            while (received := socket.recv_fds(self._registered, 1, 1))[0] != _STOP:
+                for descriptor in received[1]:
+                    os.set_inheritable(descriptor, False)
+                    process = Connection(descriptor)
+                    with suppress(RuntimeError):
+                        if descriptor < _DESCRIPTOR_SHARE * os.sysconf("SC_OPEN_MAX"):
+                            in_background("writing steps", partial(self._write_for, process))
+                            continue
+                    process.close()
 
     def _write_for(self, process: Connection) -> None:
         with process, suppress(OSError, EOFError):  # The process has exited, or was interrupted.
@@ -74,30 +83,36 @@ class StepWrites:
         """Stop accepting connections."""
         with self._registrations:
             if self._is_serving:
-                self._registrations.send(b".")
+                self._registrations.send(_STOP)
             else:
                 self._registered.close()
 
     # In a pool process
 
     def send(self, update: Update) -> bool:
-        """Return whether the main process has stored an update. Once this has ended, that no longer tries to."""
+        """Return whether the main process has stored an update. Once this has ended, that no longer tries to.
+
+        A process has one connection. Its further concurrent steps are refused, and share writes among themselves.
+        """
         idle = self._idle.get()
-        with suppress(OSError, EOFError):
-            try:
-                main = idle.pop()
-            except IndexError:
-                main = self._connect()
-            try:
+        try:
+            main = idle.pop()
+        except IndexError:
+            return False
+        kept = None
+        try:
+            with suppress(ConnectionError, EOFError):
+                main = main or self._connect()
                 main.send(update)
                 is_stored = self._answer(main)
-            except BaseException:  # After a time limit, the task may store another step at this position.
+                kept = main
+                return is_stored
+            return False
+        finally:
+            idle.append(kept)
+            if main and not kept:  # After a time limit, the task may store another step at this position.
                 with main:
                     main.poll(_LONGEST_WRITE_S)
-                raise
-            idle.append(main)
-            return is_stored
-        return False
 
     def _answer(self, main: Connection) -> bool:
         while not main.poll(1):
@@ -106,12 +121,15 @@ class StepWrites:
         return bool(main.recv())
 
     def _connect(self) -> Connection:
-        own, other = socket.socketpair()
-        with own, other:
-            own.settimeout(None)
-            other.settimeout(None)
-            socket.send_fds(self._registrations, [b"."], [other.fileno()])
-            return Connection(own.detach())
+        try:
+            own, other = socket.socketpair()
+            with own, other:
+                own.settimeout(None)
+                other.settimeout(None)
+                socket.send_fds(self._registrations, [b"."], [other.fileno()])
+                return Connection(own.detach())
+        except OSError as error:  # Such as a lack of descriptors.
+            raise ConnectionError from error
 
 
 step_writes: dict[str, StepWrites] = {}

@@ -1,6 +1,8 @@
 """The steps of different calls share a write, and one member's trouble changes no other member's outcome."""
 
 import math
+import os
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -14,6 +16,7 @@ from outbox_core.engine.run.running import assigned
 from outbox_core.engine.store.effects_codec import decode_effect
 from outbox_core.engine.workflows.steps import RevokedError, StepKind, StoredStep
 from outbox_core.errors import ClaimLostError
+from outbox_core.worker.celery import step_writes
 from outbox_core.worker.celery.step_writes import StepWrites
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until
@@ -120,6 +123,29 @@ def test_the_others_write_alone_if_the_first_member_is_interrupted(company, pool
     assert company.stored == ["bob", "eve"]
 
 
+def test_an_interrupted_member_does_not_overtake_its_own_update(company, pool, monkeypatch):
+    class Interrupting(threading.Event):
+        is_first = True
+
+        def wait(self, timeout=None):
+            if timeout is None and not self.is_set() and self.is_first:
+                self.is_first = False
+                raise SystemExit
+            return super().wait(timeout)
+
+    def record(name, record=company.record):
+        try:
+            record(name)
+        except SystemExit:
+            seen.append(company.stored)
+
+    seen = []
+    monkeypatch.setattr(module, "_Group", lambda key, group=module._Group: group(key, ended=Interrupting()))
+    monkeypatch.setattr(company, "record", record)
+    assert outcomes(company.record_together(pool)) == [FINE] * 3
+    assert seen == [list(NAMES)]
+
+
 def test_a_large_step_and_a_group_do_not_wait_for_a_write_that_hangs(company, pool, monkeypatch):
     release = threading.Event()
     shared = module.shared_writes.get()
@@ -151,6 +177,34 @@ def test_a_pool_process_learns_its_own_outcome_from_the_main_process(company, mo
     monkeypatch.setattr(type(company.outbox.tenant("bob").effects), "_write_in_run", pytest.fail)
     company.record("bob")
     assert company.stored == ["bob"]
+
+
+@pytest.mark.parametrize("shortage", ["near", "reached"])
+def test_a_pool_process_writes_for_itself_while_the_main_process_lacks_descriptors(company, monkeypatch, shortage):
+    receive = socket.recv_fds
+
+    def dropping(*args):
+        message, descriptors, *rest = receive(*args)
+        list(map(os.close, descriptors))
+        return message, [], *rest
+
+    if shortage == "near":
+        monkeypatch.setattr(step_writes, "_DESCRIPTOR_SHARE", 0)
+    else:
+        monkeypatch.setattr(socket, "recv_fds", dropping)
+    with closing(StepWrites(lambda: company.effects)) as writes:
+        writes.serve()
+        assert [writes.send(({}, {})) for _ in range(2)] == [False, False]
+
+
+def test_the_concurrent_steps_of_a_pool_process_take_only_one_connection(company, through_main, monkeypatch):
+    answer = through_main._answer
+    further = []
+    monkeypatch.setattr(
+        through_main, "_answer", lambda main: further.append(through_main.send(({}, {}))) or answer(main)
+    )
+    company.record("ann")
+    assert (further, company.stored) == ([False], ["ann"])
 
 
 def test_an_interrupted_pool_process_leaves_no_write_or_answer_behind(company, through_main, monkeypatch):
