@@ -168,7 +168,7 @@ def beside_dbos(bench: Bench) -> Outcome:
     `dbos-tuned` is one process that runs 48 workflows on 12 connections, and polls every 20 ms instead of every second.
     PostgreSQL has `fsync` and `synchronous_commit` on. The target compares `outbox-threads` with the faster DBOS.
     """
-    return _beside(bench, dbos.VARIANTS, bench.size(1_500, 100), warm_up_jobs=bench.size(750, 100))
+    return _beside(bench, dbos.VARIANTS, bench.size(1_000, 100), warm_up_jobs=bench.size(500, 100))
 
 
 def beside_temporal(bench: Bench) -> Outcome:

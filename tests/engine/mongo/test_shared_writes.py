@@ -198,7 +198,7 @@ def test_a_pool_process_writes_for_itself_while_the_main_process_lacks_descripto
 
 
 def test_the_concurrent_steps_of_a_pool_process_take_only_one_connection(company, through_main, monkeypatch):
-    answer, send = through_main._answer, through_main.send
+    answer = through_main._answer
     further = []
     monkeypatch.setattr(
         through_main, "_answer", lambda main: further.append(through_main.send(({}, {}))) or answer(main)
