@@ -395,6 +395,13 @@ def redis_client(backend: Any, params: Mapping[str, Any]) -> Any:
     return client
 
 
+def forget_read_states(backend: Any, task_id: str) -> None:
+    """Drop the states of a task that a backend keeps in memory."""
+    backend._cache.pop(task_id, None)
+    while backend._pending_messages.get(task_id):
+        backend._pending_messages.take(task_id)
+
+
 def has_own_redis_commands(backend: Any) -> bool:
     """Return whether an application's subclass of the Redis backend changes how values are read or written."""
     original = type(backend).__bases__[-1]

@@ -28,7 +28,7 @@ from outbox_core.engine.workflows.ending import WRITE_RESULT
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.deadlines import Deadline, call_unwatched, deadline_s
-from outbox_core.tasks.internals import has_own_redis_commands, redis_client
+from outbox_core.tasks.internals import forget_read_states, has_own_redis_commands, redis_client
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import RANK, build_call
 from outbox_core.tasks.sending.postponed import may_postpone, own_queue, store_postponed
@@ -188,9 +188,7 @@ class RedisResults(Backend):
     def note_bound(self, result: Any) -> None:
         """Read a result's id on behalf of its tenant, and forget the states that were read for another."""
         self._bound_results[str(result.id)] = result
-        self._cache.pop(result.id, None)
-        while self._pending_messages.get(result.id):
-            self._pending_messages.take(result.id)
+        forget_read_states(self, result.id)
 
     def meta_from_decoded(self, meta: Any) -> Any:
         """Withhold the state of a call from a reader who may mean another tenant's call of that id.
