@@ -13,9 +13,9 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.common.caching import unlocked_property
 from outbox_core.common.times import Time  # noqa: TC001 - the store validates these classes at run time
 from outbox_core.engine.workflows.paths import OpenWait, Patch, step_label
 from outbox_core.errors import ClaimLostError, InvalidInputError
@@ -151,7 +151,7 @@ class StoredStep:
     pages: tuple[PageRange, ...] = ()
     """The steps after it that have been moved to pages."""
 
-    @cached_property
+    @unlocked_property
     def key(self) -> StepKey:
         """The name and number, which identify the step in its task."""
         return self.name, self.number

@@ -6,9 +6,9 @@ A task has no run record, so one write settles it and its id has one deduplicati
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
+from outbox_core.common.caching import unlocked_property
 from outbox_core.engine.limits.lasting import held_limit_text
 from outbox_core.engine.limits.quotas import limit_of
 from outbox_core.engine.model.causes import (
@@ -211,7 +211,7 @@ class ClaimedTask:
         """The store of the task's tenant."""
         return self._stores(self.effect.tenant_id)
 
-    @cached_property
+    @unlocked_property
     def claim(self) -> Claim:
         """The claim of this task alone, for fenced writes."""
         return self.job.claim

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from functools import cached_property
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
+from outbox_core.common.caching import unlocked_property
 from outbox_core.engine.workflows.paths import step_label
 from outbox_core.tasks.steps.arguments import by_name, value_hashes
 
@@ -82,7 +82,7 @@ class ArgumentChanges:
                 return name, changed
         return "", {}
 
-    @cached_property
+    @unlocked_property
     def _begun(self) -> set[str]:
         return {step.label for step in self._workflow.steps.values()} | {self._workflow.error_step}
 
