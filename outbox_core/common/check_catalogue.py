@@ -314,7 +314,7 @@ class Check(Enum):
         Response.HELD,
         (
             "The task has taken another path than its earlier run. Returning before a wait or a finished step may "
-            "leave its work half done. Going past a renamed step, or a sleep that is over, is only reported."
+            "leave its work half done, and a renamed step would run again. Other ways past a step are only reported."
         ),
         (
             "Read the value that decides the path in a step, and keep the calls under way on their path with "

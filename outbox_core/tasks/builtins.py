@@ -25,7 +25,6 @@ Operators see them in listings under these names:
 from __future__ import annotations
 
 import json
-import logging
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -83,10 +82,10 @@ from outbox_core.engine.workflows.ending import (
     WRITE_RESULT,
     storing_revoked,
 )
-from outbox_core.engine.workflows.steps import DELIVER, Signal
+from outbox_core.engine.workflows.steps import DELIVER, SIGNAL_ENTITY, Signal
 from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.engine.workflows.store.unread import report_unread_signals
-from outbox_core.errors import CallEndedError, DefinitiveError, RetryLater, TransientError
+from outbox_core.errors import CallEndedError, DefinitiveError, EffectNotFoundError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import CALLERS_TAGS
 from outbox_core.tasks.canvas.batches import held_calls
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
@@ -119,7 +118,7 @@ from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
 from outbox_core.tasks.sql.rows import STORE_CHUNK, decode_calls
 from outbox_core.tasks.steps.calls import end_call
 from outbox_core.tasks.steps.delivering import InboxFullError, deliver_signal
-from outbox_core.tasks.steps.entities import SIGNAL_ENTITY, send_to_entity
+from outbox_core.tasks.steps.entities import send_to_entity
 from outbox_core.tasks.task import DurableTask, is_durable, mapped_task, outbox_of
 from outbox_core.tasks.waits import NotTakenError
 from outbox_core.telemetry.meters import Alarm, Target, TargetKind
@@ -132,7 +131,6 @@ if TYPE_CHECKING:
     from outbox_core.tasks.current import CurrentAttempt
     from outbox_core.tasks.running.claimed import ClaimedTask
 
-_logger = logging.getLogger("outbox.run")
 _PUBLISH_ERRORS = (OperationalError, OSError, TransientError)
 _FIRST_CHECK_S = 0.1
 _FULL_INBOX_RETRIES = 30
@@ -472,10 +470,9 @@ def _deliver(self: _OwnTask, task_id: str, signal_id: str, name: str, value: str
             waited_s = (run.now() - run.effect.created_at).total_seconds()
             raise self.retry(countdown=min(max(waited_s / 10, 1.0), _LONGEST_SIGNAL_GAP_S))
         is_delivered = deliver_signal(run.store, run.runtime.checks, task_id, signal)  # It may just have been called.
-    if is_delivered:
-        run.announce(str(run.effect.queue))
-    else:
-        _logger.warning("task %s does not exist, so its signal %r was dropped", task_id, signal.name)
+    if not is_delivered:  # The delivery fails, so that an operator sees the signal.
+        raise EffectNotFoundError(f"there is no task {task_id} to take the signal {signal.name!r}")
+    run.announce(str(run.effect.queue))
 
 
 def _signal_entity(self: _OwnTask, _task_name: str, signal_id: str, name: str, hidden: list[Any]) -> None:

@@ -10,8 +10,9 @@ from outbox_core.common.background import OutboxThread
 from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.cancellation import current_check
 from outbox_core.engine.model.effect import DEFAULT_TENANT
-from outbox_core.engine.run.running import current_tenant
+from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.errors import ConfigurationError
+from outbox_core.tasks.origins import origin, pass_origin_to_threads
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,20 +21,22 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-active_runs: dict[int, tuple[Any, Context]] = {}
-"""The task and the context of each run that is in progress in this process."""
+active_runs: dict[object, tuple[Any, Context]] = {}
+"""The task and the context of each run that is in progress in this process, by the value of its `origin`."""
 
 
 def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
     """Call a task's function, and keep its context for `value_in_run`."""
     if current_check.get() is None:
         return body()
-    run = (task, copy_context())
-    active_runs[id(run)] = run
+    pass_origin_to_threads()
+    key = object()
+    active_runs[key] = (task, copy_context())
     try:
-        return body()
+        with assigned(origin, key):
+            return body()
     finally:
-        del active_runs[id(run)]
+        del active_runs[key]
 
 
 def runs_beside_thread() -> list[Context]:

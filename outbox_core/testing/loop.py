@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.common.django_schemas import django_connections
 from outbox_core.engine.model.cancellation import Cancellation
+from outbox_core.engine.mongo.sessions import wait_despite_cancel
 from outbox_core.engine.run.coroutines import callers_cancellation
 from outbox_core.engine.run.event_loop import in_event_loop, in_task_loop
 from outbox_core.engine.run.running import assigned
@@ -72,7 +73,7 @@ class KitLoop:
                 return function()
 
         self._track(future := self._start(call), cancellation)
-        await _finish(future, cancellation.cancel)
+        await wait_despite_cancel(future, cancellation.cancel)
         return future.result()
 
     def _start(self, function: Callable[[], _T]) -> asyncio.Future[_T]:
@@ -125,10 +126,10 @@ class KitLoop:
         for cancellation in self._unfinished.values():
             cancellation.cancel()
         try:
-            await _finish(asyncio.gather(*self._unfinished, return_exceptions=True))
+            await wait_despite_cancel(asyncio.gather(*self._unfinished, return_exceptions=True))
         finally:
             with self._thread:
-                await _finish(left := self._start(leave))
+                await wait_despite_cancel(left := self._start(leave))
         left.result()
 
 
@@ -136,18 +137,3 @@ def stop_if_cancelled() -> None:
     """End a function of `KitLoop.run` that nothing awaits any more."""
     if (cancellation := callers_cancellation.get()) is not None and cancellation.is_set:
         raise InvalidInputError("the `async with OutboxTest` block has ended before this call")
-
-
-async def _finish(future: asyncio.Future[Any], on_cancel: Callable[[], object] = lambda: None) -> None:
-    """Wait for a thread even if the caller is cancelled, because it would otherwise run tasks in the next test."""
-    cancelled = None
-    while not future.done():
-        try:
-            await asyncio.wait([future])
-        except asyncio.CancelledError as error:
-            cancelled = error
-            on_cancel()
-    if cancelled is not None:
-        if not future.cancelled():
-            future.exception()  # Otherwise asyncio logs it.
-        raise cancelled

@@ -6,7 +6,7 @@ import time
 
 from celery import shared_task
 
-from outbox_core.engine.mongo.shared_writes import write_elsewhere
+from outbox_core.engine.mongo.shared_writes import send_to_main
 from tests.tasks.shop import note
 
 
@@ -66,5 +66,5 @@ def many_steps(self, count):
 
 
 def _noted_number(task, number):
-    note(task, {"pid": os.getpid(), "is_shared": write_elsewhere.get() is not None})
+    note(task, {"pid": os.getpid(), "is_shared": send_to_main.get() is not None})
     return number

@@ -206,15 +206,21 @@ async def in_thread(function: Callable[[object], _T], session: object) -> _T:
     usable = Blocking(session, loop) if isinstance(session, AsyncClientSession) else session
     call = queued(in_callers_schema(partial(function, usable)))
     future = loop.run_in_executor(_executor.get(), copy_context().run, call)
+    await wait_despite_cancel(future)
+    return future.result()
+
+
+async def wait_despite_cancel(future: asyncio.Future[Any], on_cancel: Callable[[], object] = lambda: None) -> None:
+    """Wait for a thread's future, and only then raise the caller's cancellation, if there was one."""
     cancelled = None
     while not future.done():
         try:
             await asyncio.wait([future])
         except asyncio.CancelledError as error:
             cancelled = error
+            on_cancel()
     if cancelled is not None:
-        raise cancelled from future.exception()
-    return future.result()
+        raise cancelled from (None if future.cancelled() else future.exception())
 
 
 _executor = PerProcess(lambda: ThreadPoolExecutor(_THREADS, "outbox-async"))

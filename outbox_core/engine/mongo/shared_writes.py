@@ -37,7 +37,7 @@ MAX_MEMBER_BYTES = MAX_GROUP_BYTES // MAX_MEMBERS
 PATIENCE_S = 0.01
 """How long a group waits for the previous one, which may be slow because of a lock or the distance to MongoDB."""
 
-write_elsewhere: ContextVar[Callable[[Update], bool] | None] = ContextVar("outbox_write_elsewhere", default=None)
+send_to_main: ContextVar[Callable[[Update], bool] | None] = ContextVar("outbox_send_to_main", default=None)
 """Passes an update to a process that has others to group it with, and returns whether it has matched there."""
 
 
@@ -64,7 +64,7 @@ class SharedWrites:
 
         The update must be safe to repeat.
         """
-        if (send := write_elsewhere.get()) is not None and send(update):
+        if (send := send_to_main.get()) is not None and send(update):
             return
         group = own = _Group((id(documents.database.client), documents.database.name))
         try:

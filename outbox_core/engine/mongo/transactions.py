@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 from contextlib import asynccontextmanager, contextmanager
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pymongo
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import Primary
 
+from outbox_core.common.caching import unlocked_property
 from outbox_core.common.limits import BLOCKED_WRITE_TIME
 from outbox_core.common.user_code import catchable
 from outbox_core.common.wait_budget import allowed_wait, reserve_pause
@@ -72,7 +72,7 @@ class MongoTransaction:
         self._limits = limits
         self._committed = False
 
-    @cached_property
+    @unlocked_property
     def joining_database(self) -> Database[dict[str, Any]]:
         """The handle for the application, whose reads join this transaction without being given its session."""
         return for_application(self.database)

@@ -35,6 +35,9 @@ MAX_STEP_BYTES = 4 * 1024 * 1024
 DELIVER = "outbox.signal"
 """The built-in task that delivers a signal after the transaction that sent it has committed."""
 
+SIGNAL_ENTITY = "outbox.signal_entity"
+"""The same for a signal to a signature. It starts that call if necessary, and has the call's tags."""
+
 MAX_SIGNALS = 1_000
 MAX_SIGNAL_BYTES = 2 * 1024 * 1024
 """Both count unread signals. With the limits on steps, they keep a task's document within 16 MiB."""
@@ -138,6 +141,8 @@ class StoredStep:
     """A hash of the arguments of its function or its signature; see `hash_arguments`."""
     argument_keys: str = ""
     """The same for the primary keys of the arguments that have no attribute `id`."""
+    work: str = ""
+    """A hash of its function and its arguments, by which a step is recognized after a release has renamed it."""
     sets_progress: bool = False
     """Whether its function has set the progress, which is then newer than what the task had set before."""
     stops_chain: bool = False

@@ -16,7 +16,7 @@ from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.store.queues_codec import in_queue
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
 from outbox_core.engine.workflows.paths import OPEN_WAIT, split_label
-from outbox_core.engine.workflows.steps import StepKind, wait_target
+from outbox_core.engine.workflows.steps import SIGNAL_ENTITY, StepKind, wait_target
 from outbox_core.engine.workflows.store.paths_codec import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
 from outbox_core.stores.codec.tag_indexes import TAG_INDEXES, tag_index, within_tag_index
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE
@@ -246,11 +246,13 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
         if LAUNCH not in scan.kinds:
             yield {"outcome": PROMOTED}
     elif scan.name is None and not scan.with_own:
-        own_names = {"$regex": OWN_TASKS.pattern}
         # An erasure must reach the result of a task that a group has replaced, but a search does not cover results.
-        if not scan.with_erased and not scan.patterns:
-            own_names["$ne"] = ACCUMULATE
-        yield {"bot_id": own_names, "state": {"$ne": State.FAILED.value}}
+        selected = [] if scan.with_erased or scan.patterns else [ACCUMULATE]
+        if scan.tags:  # A signal on its way would start a call with these tags.
+            selected.append(SIGNAL_ENTITY)
+            if scan.with_erased:
+                yield {"bot_id": SIGNAL_ENTITY, "state": State.DONE.value}
+        yield {"bot_id": {"$regex": OWN_TASKS.pattern, "$nin": selected}, "state": {"$ne": State.FAILED.value}}
 
 
 def _containing(pattern: str, scan: TaskScan) -> list[dict[str, Any]]:

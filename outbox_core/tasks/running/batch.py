@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery import states
@@ -13,6 +13,7 @@ from celery.app.task import Context
 from celery.app.trace import IGNORE_STATES, TraceInfo, task_has_custom
 from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded, TimeLimitExceeded
 
+from outbox_core.common.caching import unlocked_property
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.user_code import reraise_shutdown
@@ -309,7 +310,7 @@ class BatchRun:
             "ignore_result": True,
         }
 
-    @cached_property
+    @unlocked_property
     def _hidden(self) -> Sequence[str]:
         """The secrets of all calls, because the error of one can repeat those of the others."""
         calls = (member.call for member in self._members)

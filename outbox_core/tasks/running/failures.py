@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import datetime, timedelta
-from functools import cached_property
 from typing import TYPE_CHECKING
 
 from celery.exceptions import (
@@ -18,6 +17,7 @@ from celery.exceptions import (
 )
 from celery.utils.functional import maybe_list
 
+from outbox_core.common.caching import unlocked_property
 from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.tracebacks import place_of
 from outbox_core.common.user_code import has_refused
@@ -79,7 +79,7 @@ class Failures:
         self._retry = retry
         self.log = RunLog()
 
-    @cached_property
+    @unlocked_property
     def hidden(self) -> Sequence[str]:
         """The values of the call's secret arguments and, after a failure, of its secret steps."""
         return hidden_values(

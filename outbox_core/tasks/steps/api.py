@@ -31,7 +31,7 @@ from outbox_core.tasks.sending.undos import require_undo
 from outbox_core.tasks.steps import calling, replies, transactions, waits
 from outbox_core.tasks.steps.arguments import NO_ARGUMENTS, Arguments, Given
 from outbox_core.tasks.steps.async_transaction import transact_async
-from outbox_core.tasks.steps.calls import signature_arguments
+from outbox_core.tasks.steps.calls import given_by_signature
 from outbox_core.tasks.steps.eager import EagerLog
 from outbox_core.tasks.steps.gate import Suspension
 from outbox_core.tasks.steps.options import StepOptions, step_options
@@ -265,7 +265,7 @@ class Steps(_Steps):
         With `wait=False`, the signature is started exactly once as an independent call, and its id is returned.
         """
         kind = StepKind.CALL if wait else StepKind.START
-        with self._entered(name, kind, Given(None, *signature_arguments(signature))) as step:
+        with self._entered(name, kind, given_by_signature(signature)) as step:
             return calling.call(self._log, step, signature, propagate=propagate)
 
 
@@ -327,7 +327,7 @@ class AsyncSteps(_Steps):
 
     def call(self, name: str, /, signature: Any, *, propagate: bool = True, wait: bool = True) -> Awaited:
         """Like `Steps.call`."""
-        given = Given(None, *signature_arguments(signature))
+        given = given_by_signature(signature)
         call = partial(calling.call, signature=signature, propagate=propagate)
         kind = StepKind.CALL if wait else StepKind.START
         return self._tracked(name, kind, partial(self._after_yielding, call), given)

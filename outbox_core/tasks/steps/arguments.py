@@ -46,6 +46,8 @@ class Arguments(NamedTuple):
     """The same for the primary keys of the arguments that `values` omits."""
     content: str = ""
     """One hash of all that can be read. It may differ between correct runs, so only equality is evidence."""
+    work: str = ""
+    """A hash of the function together with `content`, unless the function is a lambda or an argument cannot be read."""
 
 
 NO_ARGUMENTS = Arguments()
@@ -126,7 +128,20 @@ def read_arguments(given: Given) -> Arguments:
     plain = dict(chain.from_iterable(_with_times_apart(name, value) for name, value in plain.items()))
     budget = iter(range(_MAX_PARTS))
     content = [_content(value, budget) for value, _depth in named.values()]
-    return Arguments(_entries(plain), _entries(keys), short_hash(content, _CONTENT_CHARS))
+    digest = short_hash(content, _CONTENT_CHARS)
+    function = _function_name(given.function)
+    work = short_hash((function, digest), _CONTENT_CHARS) if function and None not in content else ""
+    return Arguments(_entries(plain), _entries(keys), digest, work)
+
+
+def _function_name(function: Any) -> str:
+    """Return what identifies a function in another release, or "" if nothing does. A called task is given by name."""
+    kind = type(function)
+    if kind is partial:
+        return _function_name(function.func)
+    if kind in {FunctionType, MethodType} and getattr(function, "__name__", "<lambda>") != "<lambda>":
+        return f"{function.__module__}:{function.__qualname__}"
+    return function if kind is str else ""
 
 
 def value_hashes(args: Sequence[object], kwargs: Mapping[str, object]) -> set[str]:

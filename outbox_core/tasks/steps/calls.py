@@ -39,13 +39,13 @@ from outbox_core.tasks.canvas.width import require_headers_fit
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.output.streams import positions_after, sharing_stream
 from outbox_core.tasks.serialization import decode_message
-from outbox_core.tasks.steps.arguments import MAX_ITEMS, hash_arguments
+from outbox_core.tasks.steps.arguments import MAX_ITEMS, Given, hash_arguments
 from outbox_core.tasks.steps.errors import encode_error
 from outbox_core.tasks.steps.values import encode_call_result
 from outbox_core.tasks.task import calling_task
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Sequence
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.workflows.chords import Chord
@@ -134,14 +134,14 @@ def digests_of(signature: Any) -> tuple[str, ...]:
     return tuple(_digests(flattened(signature)))
 
 
-def signature_arguments(signature: object) -> tuple[Sequence[object], Mapping[str, object]]:
+def given_by_signature(signature: object) -> Given:
     """Return the arguments by which the step of a signature is recognized. A canvas has a hash for each task."""
     if not isinstance(signature, Signature):
-        return (), {}
+        return Given()
     if signature.subtask_type not in CANVASES:
-        return signature.args, signature.kwargs
+        return Given(signature.task, signature.args, signature.kwargs)
     tasks = islice(tasks_in(signature), MAX_ITEMS)
-    return [[hash_arguments(None, task["args"], task["kwargs"]) for task in tasks]], {}
+    return Given(None, [[hash_arguments(None, task["args"], task["kwargs"]) for task in tasks]])
 
 
 def _digests(signature: Any) -> Iterator[str]:

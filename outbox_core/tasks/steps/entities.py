@@ -24,7 +24,7 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.running import assigned
-from outbox_core.engine.workflows.steps import plain_message
+from outbox_core.engine.workflows.steps import SIGNAL_ENTITY, plain_message
 from outbox_core.errors import CallEndedError, EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.sending.storing import enqueue_tasks
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import Signal
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
-
-SIGNAL_ENTITY = "outbox.signal_entity"
 
 
 class Signature(Protocol):

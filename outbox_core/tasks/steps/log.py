@@ -205,6 +205,8 @@ class StepLog:
         self.argument_checks.check_step(key, arguments, stored)
         if stored is None:
             self.handled.check_new_step(key)
+            if arguments.work:
+                self.path_checks.check_renamed(key, arguments.work)
         gate.require_awaited(ended=False)
 
     def _note_ended(self, step: StoredStep) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
@@ -10,8 +9,9 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import assigned
 from outbox_core.tasks.current import current_attempt, current_step
+from outbox_core.tasks.origins import current_origin
 from outbox_core.tasks.sending.joining import transaction_of
-from outbox_core.tasks.threads import active_runs, runs_beside_thread
+from outbox_core.tasks.threads import active_runs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -44,7 +44,7 @@ class Outgoing(NamedTuple, Generic[_T]):
 
 def is_made_by_task() -> bool:
     """Return whether a call must go through `send_once`. It is False again while that function sends the call."""
-    return not _is_covered.get() and bool(current_attempt.get() or (active_runs and _attempt_of_thread()))
+    return not _is_covered.get() and bool(current_attempt.get() or _attempt_of_thread())
 
 
 def send_once(call: Outgoing[_T]) -> _T:
@@ -56,13 +56,9 @@ def send_once(call: Outgoing[_T]) -> _T:
 
 
 def _attempt_of_thread() -> CurrentAttempt | None:
-    """Return the only run that can have started this thread, which lacks the context of a run.
-
-    A daemon thread is taken to be the application's own, except for those of an event loop's executor.
-    """
-    thread = threading.current_thread()
-    runs = [] if thread.daemon and not thread.name.startswith("asyncio") else runs_beside_thread()
-    return runs[0].get(current_attempt) if len(runs) == 1 else None
+    """Return the run that has started this thread or its job, unless that run has ended."""
+    run = active_runs.get(current_origin()) if active_runs else None
+    return run[1].get(current_attempt) if run else None
 
 
 def should_revoke() -> bool:

@@ -108,6 +108,14 @@ class RunPath:
         later = (steps[at] for at in steps if at > self.last_reached and at not in self._workflow.unreached)
         return next((step for step in later if step.has_result and not step.in_handler), None)
 
+    def step_with_work(self, work: str) -> StoredStep | None:
+        """Return the finished step that earlier runs have reached next, if it has done this work."""
+        position = self.last_reached + 1
+        step = self._workflow.steps.get(position)
+        if step is None or not self.may_be_behind or position in self._workflow.unreached:
+            return None
+        return step if step.work == work and step.value and not step.in_handler else None
+
     @property
     def is_repeating(self) -> bool:
         """Whether the run has just taken a step's stored result, and an earlier run has gone on to further steps."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -75,6 +76,16 @@ class PathChecks:
             self._leave_to_patched_worker()
         if path.expected and self.may_begin_new_step():
             self._repeatable.add(key)
+
+    def check_renamed(self, key: StepKey, work: str) -> None:
+        """Fail a retried run if a new step would repeat the work of the finished step that was in its place."""
+        step = self._path.step_with_work(work)
+        if step is None or step.name == key[0] or self._path.expected or sys.exception():
+            return
+        branch = self._table.numbers.branch(with_others=False)
+        if branch.is_body and not branch.has_others:
+            what = f"step {key[0]!r} would repeat the finished step {step.label!r} under a new name"
+            self._findings.fail(Check.STEP_NOT_REACHED, what)
 
     def check_write(self, what: str) -> None:
         """Check a write that no earlier run has made, as a step that is not stored is checked."""

@@ -114,6 +114,7 @@ class StepTable:
                 began=now,
                 arguments=arguments.values,
                 argument_keys=arguments.keys,
+                work=arguments.work,
                 in_handler=sys.exception() is not None,
             )
         if not is_same_kind(step.kind, kind):

@@ -362,7 +362,7 @@ class Installation:
         from outbox_core.worker.celery.internals.app import hide_own_tasks
         from outbox_core.worker.celery.runs import PoolProcesses, pool_processes
         from outbox_core.worker.celery.start_checks import check_worker
-        from outbox_core.worker.celery.step_writes import StepWrites, step_writes
+        from outbox_core.worker.celery.step_writes import MainProcessWriter, step_writes
 
         if worker.app is not self.app or is_in_memory(self.app):
             return
@@ -381,7 +381,7 @@ class Installation:
         self.app.steps["consumer"].add("outbox_core.worker.celery.step:DispatcherStep")
         self._ensure_schema()
         pool_processes[worker.hostname] = PoolProcesses()
-        step_writes[worker.hostname] = StepWrites(lambda: self.app.outbox.store.database[EFFECTS])
+        step_writes[worker.hostname] = MainProcessWriter(lambda: self.app.outbox.store.database[EFFECTS])
         if self.dedicated_queues is None:
             self._consume_ticks()
         # Otherwise each pool process copies the pages of the imported modules when it collects garbage.

@@ -19,7 +19,7 @@ from billiard.common import EX_SOFTWARE, TERM_SIGNAL
 
 from outbox_core.common.django_threads import closing_connections
 from outbox_core.engine.model.cancellation import Cancellation, current_cancellation
-from outbox_core.engine.mongo.shared_writes import write_elsewhere
+from outbox_core.engine.mongo.shared_writes import send_to_main
 from outbox_core.engine.run.jobs import run_effect
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import ConfigurationError, OutboxError, TransientError
@@ -98,11 +98,11 @@ class Reply:
 
 
 def run_job(
-    hostname: str, job: Job, headers: Mapping[str, Any], start_by: float, *, has_company: bool = False
+    hostname: str, job: Job, headers: Mapping[str, Any], start_by: float, *, writes_via_main: bool = False
 ) -> Reply | None:
     """Run one effect. Returns None without running it if the monotonic clock has passed `start_by`.
 
-    With `has_company`, its steps are written by the main process.
+    With `writes_via_main`, its steps are written by the main process.
     """
     if job.clock.monotonic() > start_by:
         return None
@@ -113,10 +113,10 @@ def run_job(
         job.cancellation.end_process = partial(os._exit, EX_SOFTWARE)
         if processes := pool_processes.get(hostname):
             own_runs.start_answering(processes.registrations)
-    writes = step_writes.get(hostname) if has_company else None
+    writes = step_writes.get(hostname) if writes_via_main else None
     with (
         own_runs.running(job),
-        assigned(write_elsewhere, writes.send) if writes else nullcontext(),
+        assigned(send_to_main, writes.send) if writes else nullcontext(),
         _deferring_sigterm,
         assigned(current_exchange, exchange),
         assigned(current_cancellation, job.cancellation),

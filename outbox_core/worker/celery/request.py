@@ -12,7 +12,7 @@ import pickle
 import signal
 import time
 from contextlib import suppress
-from functools import cache, cached_property, partial
+from functools import cache, partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +25,7 @@ from celery.utils.imports import symbol_by_name
 from celery.worker import state
 from celery.worker.request import Request
 
+from outbox_core.common.caching import unlocked_property
 from outbox_core.common.redaction import hidden_values, redact_arguments, redact_text, redact_value
 from outbox_core.engine.model.cancellation import Cancellation
 from outbox_core.engine.model.job import Result
@@ -308,7 +309,7 @@ class EffectRequest(OutboxRequest):
         args = (self.work, headers, self.start_by)
         if self.feeder.has_processes and len(self.feeder.requests()) >= BUSY_PROCESSES:
             step_writes[self.hostname].serve()
-            return partial(run_job, has_company=True), args
+            return partial(run_job, writes_via_main=True), args
         return run_job, args
 
     def finish_early(self, result: Result) -> None:
@@ -452,7 +453,7 @@ class EffectRequest(OutboxRequest):
     def _hidden(self) -> Sequence[str]:
         return hidden_values(self.args, self.kwargs, self._parameters)
 
-    @cached_property
+    @unlocked_property
     def argsrepr(self) -> str:
         """The arguments as a monitor shows them, without secrets."""
         if given := self.given_reprs[0]:
@@ -460,7 +461,7 @@ class EffectRequest(OutboxRequest):
         args = redact_arguments(without_object_ids(self.args), self._parameters)
         return arguments_repr(tuple(args), _MAX_REPR_CHARS)
 
-    @cached_property
+    @unlocked_property
     def kwargsrepr(self) -> str:
         """The keyword arguments as a monitor shows them, without secrets."""
         if given := self.given_reprs[1]:

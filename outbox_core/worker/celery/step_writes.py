@@ -31,7 +31,7 @@ _DESCRIPTOR_SHARE = 0.75
 _STOP = b"x"
 
 
-class StepWrites:
+class MainProcessWriter:
     """Create it in the main process, before the pool forks. A spawned process does not inherit it."""
 
     def __init__(self, effects: Callable[[], Any]) -> None:
@@ -132,5 +132,5 @@ class StepWrites:
             raise ConnectionError from error
 
 
-step_writes: dict[str, StepWrites] = {}
+step_writes: dict[str, MainProcessWriter] = {}
 """Those of each worker, by the worker's name."""

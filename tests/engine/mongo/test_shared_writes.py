@@ -17,7 +17,7 @@ from outbox_core.engine.store.effects_codec import decode_effect
 from outbox_core.engine.workflows.steps import RevokedError, StepKind, StoredStep
 from outbox_core.errors import ClaimLostError
 from outbox_core.worker.celery import step_writes
-from outbox_core.worker.celery.step_writes import StepWrites
+from outbox_core.worker.celery.step_writes import MainProcessWriter
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until
 
@@ -163,7 +163,7 @@ def test_a_large_step_and_a_group_do_not_wait_for_a_write_that_hangs(company, po
 @pytest.fixture
 def through_main(company):
     """Let this thread write as a process of a busy prefork pool does."""
-    with closing(StepWrites(lambda: company.effects)) as writes, assigned(module.write_elsewhere, writes.send):
+    with closing(MainProcessWriter(lambda: company.effects)) as writes, assigned(module.send_to_main, writes.send):
         writes.serve()
         yield writes
         writes._idle.get().clear()  # As if the process had exited.
@@ -192,7 +192,7 @@ def test_a_pool_process_writes_for_itself_while_the_main_process_lacks_descripto
         monkeypatch.setattr(step_writes, "_DESCRIPTOR_SHARE", 0)
     else:
         monkeypatch.setattr(socket, "recv_fds", dropping)
-    with closing(StepWrites(lambda: company.effects)) as writes:
+    with closing(MainProcessWriter(lambda: company.effects)) as writes:
         writes.serve()
         assert [writes.send(({}, {})) for _ in range(2)] == [False, False]
 

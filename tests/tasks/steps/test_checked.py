@@ -397,6 +397,52 @@ def test_a_race_of_two_waits_fails_although_nothing_awaits_the_error(timed):
     assert "a task waits for one thing at a time" in service.error
 
 
+def charge(order):
+    current_task.app.tasks["value"].run(order)
+
+
+def audit(order):
+    charge(f"audit {order}")
+
+
+@pytest.mark.parametrize("fix", ["old name", "allow"])
+@pytest.mark.parametrize("kind", ["function", "partial", "call"])
+def test_a_renamed_step_does_not_repeat_its_work_in_a_retry(service, kind, fix):
+    def code(name, step):
+        if kind == "call":
+            step.call(name, service.flows.value.s("charge"))
+        else:
+            step.run(name, *([charge, "charge"] if kind == "function" else [partial(charge, "charge")]))
+        service.do(step, "ship")
+
+    service.flows.broken.add("ship")
+    service.start(partial(code, "charge"))
+    service.flows.broken.clear()
+    service.release(partial(code, "pay"))
+    service.change("retry")
+    assert (service.state, service.done) == ("failed", ["charge"])
+    assert "step 'pay' would repeat the finished step 'charge'" in service.error
+    if fix == "allow":
+        install(service.flows.app, allow="step-not-reached:process")
+    else:
+        service.release(partial(code, "charge"))
+    service.change("retry")
+    assert (service.state, service.done) == ("succeeded", ["charge"] * (2 if fix == "allow" else 1) + ["ship"])
+
+
+def test_a_retry_runs_an_added_step_that_has_the_function_or_the_arguments_of_the_next(service):
+    def code(step):
+        step.run("charge", charge, 1)
+        service.do(step, "ship")
+
+    service.flows.broken.add("ship")
+    service.start(code)
+    service.flows.broken.clear()
+    service.release(lambda step: (step.run("audit", audit, 1), step.run("fee", charge, 2), code(step)))
+    service.change("retry")
+    assert (service.state, service.done) == ("succeeded", [1, "audit 1", 2, "ship"])
+
+
 def test_step_not_reached_fires_for_a_renamed_step(service):
     service.flows.broken.add("ship")
     service.start(lambda step: (service.do(step, "charge"), service.do(step, "ship")))

@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -293,3 +294,23 @@ def test_racing_senders_lose_no_signal_while_the_entity_keeps_ending(app):
         wait_until(lambda: len(handled()) >= len(expected), 60)
         list(sent)
     assert sorted(handled(), key=lambda one: one[0]) == expected
+
+
+def test_cancelling_by_tag_also_cancels_a_signal_that_would_start_a_call(carts):
+    signature = carts.task.s("ann").set(tags={"customer": "ann"})
+    tenant = carts.outbox.tenant("default")
+    run_in_transaction(tenant, carts.outbox.runtime, lambda _: carts.outbox.signal(signature, "add", "tea"))
+    carts.outbox.find_tasks(tags={"customer": "ann"}).change("cancel", **OPERATOR)
+    assert carts.work() == []
+
+
+def test_erasing_by_tag_reaches_the_signals_that_were_delivered(carts):
+    tags = {"customer": "ann"}
+    send = partial(carts.outbox.signal, carts.task.s("ann").set(tags=tags), "add", "a secret")
+    carts.outbox.run_in_transaction("default", lambda _: send())
+    assert carts.work() == [["a secret"]]
+    assert [task.name for task in carts.outbox.find_tasks(tags=tags).page().tasks] == [carts.task.name]
+    carts.outbox.find_tasks(tags=tags).change("cancel", **OPERATOR)
+    carts.work()
+    carts.outbox.find_tasks(tags=tags).change("erase", **OPERATOR)
+    assert "a secret" not in str(list(carts.outbox.store.database["trigger_effects"].find()))

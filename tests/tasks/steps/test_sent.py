@@ -4,6 +4,7 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from contextvars import Context
 from functools import partial
 from itertools import count
 
@@ -14,6 +15,7 @@ from outbox_core import EffectNotFoundError, InvalidInputError, OutboxWarning
 from outbox_core.errors import RunCancelledError
 from outbox_core.tasks.steps import sent as records
 from outbox_core.tasks.steps.outside import Outgoing
+from outbox_core.tasks.threads import active_runs
 from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T29")
@@ -643,14 +645,30 @@ def test_a_thread_makes_each_call_once(timed, kit, service):
     assert (service.state, service.done, len(set(ids))) == ("succeeded", ["mail"] * 6, 3)
 
 
-def test_a_daemon_thread_is_no_part_of_the_task(timed, kit, service):
-    def code(step):
-        thread = threading.Thread(target=timed.value.delay, args=["heartbeat"], daemon=True)
-        thread.start()
-        thread.join()
-        step.sleep("pause", 1)
+def in_daemon(function, *args):
+    thread = threading.Thread(target=function, args=args, daemon=True)
+    thread.start()
+    thread.join()
 
-    service.start(code)
+
+@pytest.mark.parametrize("way", ["own executor", "shared executor", "daemon", "nested"])
+def test_a_thread_makes_its_call_once_beside_other_runs(timed, kit, service, monkeypatch, way):
+    monkeypatch.setitem(active_runs, object(), (timed.value, Context()))
+    shared = ThreadPoolExecutor(1)
+    start = {
+        "own executor": in_thread,
+        "shared executor": lambda *call: shared.submit(*call).result(),
+        "daemon": in_daemon,
+        "nested": partial(in_daemon, in_thread),
+    }[way]
+    with shared:
+        service.start(lambda step: (start(timed.value.delay, "mail"), step.sleep("pause", 1)))
+        kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["mail"])
+
+
+def test_a_thread_that_the_task_has_not_started_is_no_part_of_it(timed, kit, service):
+    service.start(lambda step: (Context().run(in_thread, timed.value.delay, "heartbeat"), step.sleep("pause", 1)))
     kit.run_to_the_end()
     assert service.done == ["heartbeat"] * 2
 

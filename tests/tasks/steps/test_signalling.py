@@ -276,3 +276,14 @@ def test_a_worker_is_notified_when_a_signal_makes_a_task_due(app, mongo_harness)
         seen += next(stream)
     stream.close()
     assert seen == [Inserted("acme", "mail", effect_id=f"acme|#task|{result.id}")]
+
+
+def test_a_committed_signal_is_kept_as_a_failed_call_if_its_task_is_gone(flows):
+    outbox = flows.app.outbox
+    result = collector(flows, 1).delay()
+    outbox.run_in_transaction("default", lambda _: outbox.signal(result.id, "item", "first"))
+    outbox.store.database["trigger_effects"].delete_one({"_id": flows.effect_id(result.id)})
+    flows.work()
+    (failed,) = outbox.find_tasks(state="failed").page().tasks
+    assert failed.name == "outbox.signal"
+    assert f"there is no task {result.id} to take the signal 'item'" in failed.error
