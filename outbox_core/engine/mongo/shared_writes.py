@@ -7,7 +7,6 @@ own update, and learns its own outcome or error.
 
 from __future__ import annotations
 
-import threading
 import time
 from contextlib import suppress
 from contextvars import ContextVar
@@ -24,6 +23,7 @@ from outbox_core.engine.mongo.locks import LOCK_WAIT_S, time_limit
 from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
+    import threading
     from collections.abc import Callable, Mapping, Sequence
 
     from pymongo.collection import Collection
@@ -36,20 +36,37 @@ MAX_MEMBER_BYTES = MAX_GROUP_BYTES // MAX_MEMBERS
 
 PATIENCE_S = 0.01
 """How long a group waits for the previous one, which may be slow because of a lock or the distance to MongoDB."""
+_MAX_PATIENCE = 10
+"""It waits that long for each of up to this many members, because a busy process is slow to read a reply."""
 
 send_to_main: ContextVar[Callable[[Update], bool] | None] = ContextVar("outbox_send_to_main", default=None)
 """Passes an update to a process that has others to group it with, and returns whether it has matched there."""
 
 
-@dataclass
+def _held_lock() -> threading.Lock:
+    lock = new_lock()
+    lock.acquire()
+    return lock
+
+
+@dataclass(slots=True)
 class _Group:
     collection: tuple[int, str]
     updates: list[Update] = field(default_factory=list)
-    ended: threading.Event = field(default_factory=threading.Event)
+    writing: threading.Lock = field(default_factory=_held_lock)
+    """Members pass it one by one when the write has ended. An Event would make all of them compete for the GIL."""
+    next_turn: threading.Lock = field(default_factory=_held_lock)
+    """The same for the first member of the next group."""
     is_open: bool = True
+    has_ended: bool = False
     has_matched: bool = False
     in_flight_until: float = 0
     """Until when the server may still apply the updates, if their sender is interrupted."""
+
+    def wait(self) -> None:
+        if not self.has_ended:
+            with self.writing:
+                pass
 
 
 class SharedWrites:
@@ -74,7 +91,7 @@ class SharedWrites:
                 group.updates.append(update)
             if group is own:
                 if last is not None:
-                    last.ended.wait(PATIENCE_S)
+                    last.next_turn.acquire(timeout=PATIENCE_S * min(len(last.updates), _MAX_PATIENCE))
                 with self._lock:
                     own.is_open = False
                 if len(own.updates) == 1:
@@ -84,12 +101,14 @@ class SharedWrites:
                 own.has_matched = write_all(documents, own.updates)
                 own.in_flight_until = 0
             else:
-                group.ended.wait()
+                group.wait()
         finally:  # A time limit can interrupt any member. It must not strand the others, or overtake its own update.
             own.is_open = False
             own.updates = []
-            own.ended.set()
-            group.ended.wait()
+            own.has_ended = True
+            own.next_turn.release()
+            own.writing.release()
+            group.wait()
             if group.in_flight_until:
                 time.sleep(max(group.in_flight_until - time.monotonic(), 0))
         if not group.has_matched:

@@ -25,6 +25,10 @@ def _differences(arguments: str, stored: str) -> dict[str, str]:
     return {name: value for name, value in by_name(arguments).items() if earlier.get(name, value) != value}
 
 
+def _stored_item(item: str) -> str:
+    return sha256(item.encode()).hexdigest()[:16]
+
+
 class _Uses:
     """The steps of one name in this run. `changed` has the hash of each argument that differs from a stored one."""
 
@@ -131,11 +135,11 @@ class MisplacedArguments:
     def is_misplaced(self, key: StepKey, arguments: Arguments, stored: StoredStep | None) -> bool:
         """Note a step. Return whether it has finished, but gets the arguments of an unfinished step or of a retry."""
         name, _number = key
-        item = sha256(f"{arguments.content}{name}".encode()).hexdigest()[:16]
+        item = f"{arguments.content}{name}"
         self._first_uses.setdefault(item, key)
         if stored is None or not stored.has_result:
             return False
-        unfinished = self._unfinished.get(item)
+        unfinished = self._unfinished.get(_stored_item(item))
         if unfinished is not None and (name, unfinished) not in self._finished:
             return True
         changed = _differences(arguments.values, stored.arguments).values()
@@ -148,7 +152,11 @@ class MisplacedArguments:
     def unfinished_items(self, finished: Container[StepKey]) -> tuple[tuple[str, int], ...]:
         """Return the new value of `Workflow.unfinished_items`, or nothing if this run has left no loop in a step."""
         unfinished = ((item, key) for item, key in self._first_uses.items() if key not in finished)
-        return tuple((item, number) for item, (name, number) in unfinished if number > 1 and name not in self._unread)
+        return tuple(
+            (_stored_item(item), number)
+            for item, (name, number) in unfinished
+            if number > 1 and name not in self._unread
+        )
 
     def note_retry(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         """Note the arguments with which the task is retried."""

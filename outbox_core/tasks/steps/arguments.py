@@ -130,7 +130,7 @@ def read_arguments(given: Given) -> Arguments:
     content = [_content(value, budget) for value, _depth in named.values()]
     digest = short_hash(content, _CONTENT_CHARS)
     function = _function_name(given.function)
-    work = short_hash((function, digest), _CONTENT_CHARS) if function and None not in content else ""
+    work = _hash_of_name(function, _VALUE_CHARS) + digest if function and None not in content else ""
     return Arguments(_entries(plain), _entries(keys), digest, work)
 
 
@@ -174,7 +174,7 @@ def _with_times_apart(name: str, plain: object) -> list[tuple[str, object]]:
 
 
 def _entries(values: Mapping[str, object]) -> str:
-    return "".join(short_hash(name, _NAME_CHARS) + short_hash(value, _VALUE_CHARS) for name, value in values.items())
+    return "".join(_hash_of_name(name, _NAME_CHARS) + short_hash(value, _VALUE_CHARS) for name, value in values.items())
 
 
 def by_name(hashes: str) -> dict[str, str]:
@@ -187,6 +187,9 @@ def by_name(hashes: str) -> dict[str, str]:
 def short_hash(value: object, chars: int) -> str:
     """Return this many characters of a hash of a plain value."""
     return sha256(ascii(value).encode()).hexdigest()[:chars]
+
+
+_hash_of_name = lru_cache(maxsize=1_024)(short_hash)
 
 
 def _bound_values(function: Any) -> dict[object, object]:

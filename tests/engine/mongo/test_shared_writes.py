@@ -53,7 +53,7 @@ class Company:
         release = threading.Event()
         shared = module.shared_writes.get()
         pool.submit(shared.write, self.effects, ({}, {}), release.wait)
-        wait_until(lambda: shared._last and not shared._last.is_open and not shared._last.ended.is_set())
+        wait_until(lambda: shared._last and not shared._last.is_open and not shared._last.has_ended)
         futures = []
         try:
             for name in NAMES:
@@ -124,14 +124,14 @@ def test_the_others_write_alone_if_the_first_member_is_interrupted(company, pool
 
 
 def test_an_interrupted_member_does_not_overtake_its_own_update(company, pool, monkeypatch):
-    class Interrupting(threading.Event):
+    class Interrupting(module._Group):
         is_first = True
 
-        def wait(self, timeout=None):
-            if timeout is None and not self.is_set() and self.is_first:
+        def wait(self):
+            if not self.has_ended and self.is_first:
                 self.is_first = False
                 raise SystemExit
-            return super().wait(timeout)
+            super().wait()
 
     def record(name, record=company.record):
         try:
@@ -140,7 +140,7 @@ def test_an_interrupted_member_does_not_overtake_its_own_update(company, pool, m
             seen.append(company.stored)
 
     seen = []
-    monkeypatch.setattr(module, "_Group", lambda key, group=module._Group: group(key, ended=Interrupting()))
+    monkeypatch.setattr(module, "_Group", Interrupting)
     monkeypatch.setattr(company, "record", record)
     assert outcomes(company.record_together(pool)) == [FINE] * 3
     assert seen == [list(NAMES)]
@@ -150,7 +150,7 @@ def test_a_large_step_and_a_group_do_not_wait_for_a_write_that_hangs(company, po
     release = threading.Event()
     shared = module.shared_writes.get()
     pool.submit(shared.write, company.effects, ({}, {}), release.wait)
-    wait_until(lambda: shared._last and not shared._last.is_open and not shared._last.ended.is_set())
+    wait_until(lambda: shared._last and not shared._last.is_open and not shared._last.has_ended)
     try:
         pool.submit(company.record, "ann", "1" * (module.MAX_MEMBER_BYTES + 1)).result(10)
         monkeypatch.setattr(module, "PATIENCE_S", 0.01)
