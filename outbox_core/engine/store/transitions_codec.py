@@ -150,7 +150,7 @@ def edge_filter(
     query["state"] = sources[0] if len(sources) == 1 else {"$in": sources}
     if edge.guard in {Guard.DUE, Guard.LEASE_OVER}:
         query |= DUE
-    if edge in (REPLAY, RERUN):
+    if edge.name in {REPLAY.name, RERUN.name}:
         query["undone_by"] = None
     if edge.guard is Guard.MALFORMED and not claim_id:
         query |= MALFORMED

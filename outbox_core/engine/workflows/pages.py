@@ -26,9 +26,9 @@ Ranges = tuple[tuple[int, tuple[PageRange, ...]], ...]
 """New values of `StoredStep.pages`, each with the position of its step."""
 
 
-def is_enough_for_page(steps: Mapping[int, StoredStep]) -> bool:
-    """Return whether these steps are many or large enough to be moved."""
-    return len(steps) >= PAGE_STEPS or sum(step.size for step in steps.values()) >= PAGE_BYTES
+def is_enough_for_page(count: int, size: int) -> bool:
+    """Return whether steps of this number and total size are worth moving."""
+    return count >= PAGE_STEPS or size >= PAGE_BYTES
 
 
 def movable_steps(steps: Mapping[int, StoredStep], needed: Container[StepKey], now: datetime) -> dict[int, int]:

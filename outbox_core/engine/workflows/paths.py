@@ -99,6 +99,9 @@ class PathChange:
     progress: str = ""
 
 
+NO_CHANGE = PathChange()
+
+
 def step_label(name: str, number: int) -> str:
     """Return a step's name, with its number if it is repeated."""
     return f"{name} #{number}" if number > 1 else name

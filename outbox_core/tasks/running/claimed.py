@@ -33,7 +33,7 @@ from outbox_core.engine.model.outcomes import (
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.runnable import drop_reason, is_paused
 from outbox_core.engine.run.running import acting_for, assigned, contended, running
-from outbox_core.engine.workflows.paths import PathChange
+from outbox_core.engine.workflows.paths import NO_CHANGE, PathChange
 from outbox_core.errors import (
     EventConflictError,
     InvalidInputError,
@@ -232,7 +232,7 @@ class ClaimedTask:
 
     def change_path(self, change: PathChange) -> None:
         """Change the open wait and the patches in the write that stores the outcome."""
-        self.job.result.path = None if change == PathChange() else change
+        self.job.result.path = None if change == NO_CHANGE else change
 
     def note_steps(self) -> None:
         """Note that the task has steps, so that it may have been sent signals."""

@@ -59,7 +59,8 @@ class _ReplayChecks(PathChecks):
         """End the replay, because the function must not run. Another branch may still reach the open wait."""
         wait = self._path.expected
         with self._gate.lock:
-            self._gate.lock.wait_for(lambda: self._gate.stopped, _BRANCH_WAIT_S if wait and wait.beside_branches else 0)
+            wait_s = _BRANCH_WAIT_S if wait and wait.beside_branches else 0
+            self._gate.changed.wait_for(lambda: self._gate.stopped, wait_s)
         self.leave_path(what)
         raise Suspension
 
@@ -81,7 +82,7 @@ class _ReplayedSteps(StepLog):
         super()._check_step(key, kind, arguments)
         self._only_sends = self.sent.only_sends(key)
         if self.table.path.is_expected(*key):
-            self.gate.lock.notify_all()
+            self.gate.changed.notify_all()
             self.gate.requeue()
 
     def before_work(self) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.copying import replaced
 from outbox_core.engine.model.outcomes import Postponed, Suspended
 from outbox_core.engine.workflows.steps import MAX_STEPS
 from outbox_core.tasks.steps.argument_changes import ArgumentChanges, MisplacedArguments, SecondLook
@@ -106,7 +106,7 @@ class ArgumentChecks:
             stored.add(stopped.wait.new_step[1].key)
         wanted = tuple(self._second_look.wanted)
         fresh = self._second_look.fresh
-        return replace(
+        return replaced(
             change,
             unfinished_items=self.misplaced.unfinished_items(stored),
             retry_arguments=self.misplaced.retry_arguments,

@@ -37,8 +37,10 @@ class RunGate:
         self._task_name = task_name
         self._now = now
         self._received = received
-        self.lock = threading.Condition()
+        self.lock = threading.RLock()
         """Protects the state that overlapping steps share, except in `SentCalls`. It is not held during a write."""
+        self.changed = threading.Condition(self.lock)
+        """Notified when a step ends."""
         self.in_progress: list[StepKind | None] = []
         """The kind of each step that has not ended, and None for each thread that still works for one."""
         self.unawaited: dict[object, tuple[str, ref[Any]]] = {}
@@ -86,13 +88,13 @@ class RunGate:
         """Note that a step, or a thread that works for one, has ended."""
         with self.lock:
             self.in_progress.remove(kind)
-            self.lock.notify_all()
+            self.changed.notify_all()
 
     def close(self) -> None:
         """Let no further step begin, and wait for those in progress. Their results could not be stored later."""
         with self.lock:
             self.is_closed = True
-            self.lock.wait_for(lambda: not self.in_progress)
+            self.changed.wait_for(lambda: not self.in_progress)
 
     # Stopping
 

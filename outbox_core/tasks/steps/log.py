@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 from celery.exceptions import Ignore
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.copying import replaced
 from outbox_core.common.ids import join_key
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import is_large
@@ -386,7 +387,7 @@ class StepLog:
         """Return what is written with the outcome. A complete run has returned, or is suspended in a wait."""
         path = self.table.path
         change = self.gate.held or self.argument_checks.with_loops(path.change_at_end(is_complete=is_complete))
-        change = replace(change, progress=self.progress.unstored(is_complete=is_complete))
+        change = replaced(change, progress=self.progress.unstored(is_complete=is_complete))
         return self.retries.with_counts(change, is_retry=is_retry)
 
     def take_errors(self) -> list[BaseException]:

@@ -7,8 +7,9 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.copying import replaced
 from outbox_core.engine.model.outcomes import Suspended
-from outbox_core.engine.workflows.paths import OpenWait, Patch, PathChange
+from outbox_core.engine.workflows.paths import NO_CHANGE, OpenWait, Patch, PathChange
 from outbox_core.engine.workflows.steps import MAX_ENTRIES, Wait, Workflow, wait_target
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.steps.gate import WAITS
@@ -245,7 +246,7 @@ class RunPath:
         if self.expected is not None or not is_waiting or is_over:
             return change
         self._is_wait_stored = True
-        return replace(change, open_wait=self._open_wait())
+        return replaced(change, open_wait=self._open_wait())
 
     def change_at_end(self, *, is_complete: bool) -> PathChange:
         """Return what is written with the outcome. A complete run has returned, or is suspended in a wait."""
@@ -253,7 +254,7 @@ class RunPath:
         if not is_complete:
             return change
         unreached = self._unreached_positions()
-        return replace(
+        return replaced(
             change,
             open_wait=self._open_wait(),
             closes_wait=self._is_wait_stored,
@@ -283,6 +284,8 @@ class RunPath:
         patches = [Patch(name, is_new) for name, is_new in self._asked.items() if name not in self._stored_patches]
         has_passed = self.expected is None and not is_waiting
         closes_wait = self._is_wait_stored and has_passed
+        if not (closes_wait or patches or self._first_run_at):
+            return NO_CHANGE
         return PathChange(closes_wait=closes_wait, patches=tuple(patches), first_run_at=self._first_run_at)
 
     def _open_wait(self) -> OpenWait | None:

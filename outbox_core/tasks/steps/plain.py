@@ -78,6 +78,8 @@ def to_plain(value: object, convert_other: Callable[[Any], object] = lambda othe
 
 def from_plain(plain: object, types: Types) -> Any:
     """Return the value that `to_plain` has split."""
+    if not types:
+        return plain
     names = {path: name for name, paths in types.items() for path in paths}
 
     def restore(part: Any, path: str) -> Any:
@@ -95,7 +97,7 @@ def from_plain(plain: object, types: Types) -> Any:
             return dict(part)
         return _TYPES[name][1](part) if name else part
 
-    return restore(plain, "") if names else plain
+    return restore(plain, "")
 
 
 def _content(own: Any) -> object:

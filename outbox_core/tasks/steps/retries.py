@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 
+from outbox_core.common.copying import replaced
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.outcomes import Postponed
 from outbox_core.engine.run.branches import current_branches
@@ -108,7 +109,7 @@ class Retries:
         counts = tuple((*key, count) for key, count in self._counts.items() if key not in ended)
         base = self.retries_base + 1 if is_retry and self.is_own_retry else 0
         is_stored = counts == self._table.workflow.step_retries
-        return replace(change, step_retries=None if is_stored else counts, retries_base=base)
+        return replaced(change, step_retries=None if is_stored else counts, retries_base=base)
 
     # The failure of a step
 

@@ -7,6 +7,7 @@ import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.copying import replaced
 from outbox_core.engine.workflows.steps import (
     MAX_ENTRIES,
     MAX_RESULT_BYTES,
@@ -148,7 +149,7 @@ class StepTable:
                 if signal.name in names and not (deadline and signal.at and signal.at > deadline):
                     del self._unread[position]
                     moves = step.kind is StepKind.RECEIVE or not self._has_room_for(signal)
-                    return replace(step, signal=position, taken=signal if moves else None, at=self._now())
+                    return replaced(step, signal=position, taken=signal if moves else None, at=self._now())
         return None
 
     def _has_room_for(self, signal: Signal) -> bool:
@@ -207,7 +208,7 @@ class StepTable:
         if (options := self.options.get(step.key)) and options.result_type:
             value, notes = self._typed(options.result_type.dump, step.label, value)
         encoded = encode_result(self._task.app, self._task.serializer, step, value, notes)
-        return replace(step, value=encoded, at=self._now())
+        return replaced(step, value=encoded, at=self._now())
 
     def value_of(self, step: StoredStep) -> Any:
         """Return the value of a step, or of the signal that it has taken. A large one is read from its chunks."""

@@ -181,11 +181,12 @@ class StepWriter:
         in_document = self._table.in_document
         with self._writing:
             with self._gate.lock:
-                if self._table.path.expected is not None or not is_enough_for_page(in_document):
+                if self._table.path.expected is not None or not is_enough_for_page(len(in_document), self._table.size):
                     return
                 movable = self._movable()
                 steps = {position: replace(in_document[position], pages=()) for position in movable}
-            if not is_enough_for_page(steps) or is_built_in(run.effect.name):
+            size = sum(step.size for step in steps.values())
+            if not is_enough_for_page(len(steps), size) or is_built_in(run.effect.name):
                 return
             page = new_page(run.effect.effect_id, steps)
             ranges = ranges_with_page(in_document, movable, page.chunk_id)

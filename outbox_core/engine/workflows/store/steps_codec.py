@@ -14,7 +14,7 @@ from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.decoding import with_chunks
-from outbox_core.engine.workflows.paths import read_open_wait
+from outbox_core.engine.workflows.paths import NO_CHANGE, read_open_wait
 from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Workflow, wait_target
 from outbox_core.engine.workflows.store.paths_codec import RUN_NOTES, path_values
 
@@ -89,7 +89,7 @@ def step_update(
         fields[f"signals.{step.signal}"] = None
     if step.taken or step.reply_to:
         fields[MOVES_SIGNALS] = True
-    if path is not None:
+    if path is not None and path is not NO_CHANGE:
         fields |= path_values(path)
     if retries and step.is_progress:
         fields["retries_base"] = retries
@@ -240,7 +240,7 @@ def entries_of(field: str) -> dict[str, Any]:
 
 def signal_document(signal: Signal) -> dict[str, Any]:
     """Return the stored form of a signal."""
-    return {name: value for name, value in vars(signal).items() if value is not None}
+    return {name: value for name, value in vars(signal).items() if value is not None and value is not False}
 
 
 def step_document(step: StoredStep) -> dict[str, Any]:
