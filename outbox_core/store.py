@@ -288,6 +288,9 @@ class Maintenance(EngineMaintenance, LifecycleMaintenance, Protocol):
     def forget_revoked(self, keys: Sequence[str]) -> None:
         """Withdraw stored revocations."""
 
+    def count_audited(self, by: str, why: str, since: datetime) -> int:
+        """Count the audit records of an operator's reason in all tenants, from a time on."""
+
     def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         """Return the keys that `remember_revoked` has stored."""
 
@@ -495,6 +498,9 @@ class Search(Protocol):
 
     def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
         """Return the largest groups of the failed and retrying tasks that match. Patterns are not applied."""
+
+    def last_errors(self, scan: TaskScan, limit: int) -> Sequence[tuple[str, str]]:
+        """Return the effect ids and the unmasked errors of the latest matches, up to `limit` of each kind."""
 
     def error_classes(self, scan: TaskScan) -> Sequence[str]:
         """Return the exception classes of the matching tasks that have failed, or that wait after an error."""

@@ -51,6 +51,14 @@ def confirm(verb: str, what: str, done: str) -> None:
     click.confirm(f"{verb.title()} {what}?", abort=True, err=True)
 
 
+def confirm_shortening(what: str, longer: str, *, yes: bool) -> None:
+    """Ask before a pause or a hold replaces the `longer` one that is described, if there is one."""
+    if longer:
+        say(f"warning: {longer}")
+        if not yes:
+            confirm("shorten", what, "shortened")
+
+
 def parse_rate(text: str) -> int:
     """Read the value of --rate."""
     read = _RATE.fullmatch(text.strip())

@@ -37,6 +37,7 @@ from outbox_core.cli.output import (
     readable_effect,
     with_step_counts,
 )
+from outbox_core.common.ids import TASKS
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
 from outbox_core.errors import InvalidInputError, TransientError
@@ -389,7 +390,9 @@ def _settle_by_id(
     found = [_group(*group, letters=count) for group, count in groups.items()]
     if settling is Settling.REPLAY:
         return outbox.replay_letters(*letter_ids, **options, dry_run=True), found
-    return SettleReport(settled=len(letters), taken=len(details) - len(letters)), found
+    task_ids = [] if options.get("without_undo") else [item.letter_id for item in letters if item.sub_id == TASKS]
+    undos = outbox.find_tasks(*task_ids).change("cancel", by="-", why="-", dry_run=True).undos if task_ids else ()
+    return SettleReport(settled=len(letters), taken=len(details) - len(letters), undos=undos), found
 
 
 def _settle_by_filter(

@@ -92,7 +92,8 @@ def explain(
     For a run or task: {"verdict", "tenant_id", "effect_id", "row", "run",
       "rule", "event", "card", "asked", "steps": [{"label", "kind", "at",
       "value", "error", "error_class", "caught", "is_unreached"}], "signals":
-      [{"signal_id", "name", "value"}], "wait": {"kind", "name", "until",
+      [{"signal_id", "name", "value"}], "questions": [the same, with "state"
+      and "reply"], "wait": {"kind", "name", "until",
       "children", "held_at", "next_try"} or null, "status", "reasons",
       "skipped_wait", "patches"}
     "run" is {"bot_id", "worker", "started_at", "finished_at", "result",
@@ -298,6 +299,8 @@ def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
         yield f"  {signal.name} (id {signal.signal_id})" + (f": {signal.value}" if signal.value else "")
     if len(found.signals) > shown:
         yield f"  and {len(found.signals) - shown} more; --json shows all"
+    for question in [one for one in found.questions if one.state == "read"][:shown]:
+        yield f"question without a reply: {question.name} (id {question.signal_id}) {question.value}".rstrip()
 
 
 def _document(found: Explanation) -> Mapping[str, Any]:

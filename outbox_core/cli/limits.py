@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 import click
 
+from outbox_core.cli.bulk import confirm_shortening
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, options_text, required_audit_options, stacked
 from outbox_core.cli.output import (
@@ -20,7 +21,7 @@ from outbox_core.cli.output import (
 )
 from outbox_core.common.terminal import say
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
-from outbox_core.operations.limits.api import parse_values, release_and_describe
+from outbox_core.operations.limits.api import longer_hold, parse_values, release_and_describe
 from outbox_core.operations.limits.describing import describe_wait
 
 if TYPE_CHECKING:
@@ -235,10 +236,12 @@ def set_limit(*, name: str, by: str, why: str, as_json: bool, **given: str | Non
 @limits.command()
 @_one_limit
 @click.option("--for", "duration", required=True, metavar="DURATION", help="Such as 30m.")
+@click.option("--yes", "-y", is_flag=True, help="Shorten a longer hold without asking.")
 @required_audit_options
-def hold(*, name: str, duration: str, by: str, why: str, as_json: bool, **part: Unpack[_Part]) -> None:
+def hold(*, name: str, duration: str, yes: bool, by: str, why: str, as_json: bool, **part: Unpack[_Part]) -> None:
     """Start no calls under a limit for a time. Running calls finish. The JSON is the same as for `set`."""
     with opened() as outbox:
+        confirm_shortening("that hold", longer_hold(outbox, outbox.limit(name, **part).setting, duration), yes=yes)
         outbox.hold_limit(name, duration, **part, by=by, why=why)
         _print_change(outbox.limit(name, **part), changed=True, as_json=as_json)
 

@@ -188,6 +188,10 @@ def print_errors(found: ErrorGroups, filters: TaskFilter) -> None:
         if example := group.example:
             echo(f"  example  {example.task_id} ({example.arguments})")
             echo(f"           {_error(example)}")
+        for message in group.messages if len(group.messages) > 1 else ():
+            echo(f"  message  {counted(message.tasks, 'task')}: {message.error}")
+        if group.with_other_messages:
+            echo(f"  message  {group.with_other_messages:,} more may have other messages")
         echo(f"  select   {options_text(**asdict(own))}\n")
     if found.more:
         say(f"{counted(found.more, 'smaller group')} not shown; raise --limit")

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from outbox_core.cli.bulk import confirm_shortening
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, require_why, stacked
 from outbox_core.cli.output import counted, instant_text, print_json, print_result, print_table
@@ -16,7 +17,7 @@ from outbox_core.common.terminal import Exit, say
 from outbox_core.engine.pauses.scopes import TASK_KINDS, PauseKind
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.names import unknown_scope
-from outbox_core.operations.tasks.pausing import resume_command, task_scope
+from outbox_core.operations.tasks.pausing import longer_pause, resume_command, task_scope
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,7 +35,7 @@ _selection = stacked(
 @click.command()
 @_selection
 @click.option("--for", "duration", metavar="DURATION", help="Resume by itself after this long, such as 30m.")
-@click.option("--yes", "-y", is_flag=True, help="Pause even if nothing known matches, as before a deploy.")
+@click.option("--yes", "-y", is_flag=True, help="Pause even if nothing known matches, or a longer pause is active.")
 @pause_options
 def pause(  # noqa: PLR0913 - command options
     *,
@@ -50,7 +51,7 @@ def pause(  # noqa: PLR0913 - command options
     """Pause tasks by name, pattern or queue.
 
     NAME may contain * and ?, as in 'shop.send_*'. Calls are still stored, and tasks that a worker has already taken
-    finish. Pausing again replaces the duration.
+    finish. Pausing again replaces the duration, but asks before it shortens a pause.
 
     \b
     JSON: {"paused": [{"kind", "tenant_id", "name", "changed": BOOL,
@@ -64,6 +65,7 @@ def pause(  # noqa: PLR0913 - command options
             if not yes:
                 raise InvalidInputError(f"nothing was paused (--yes overrides this): {problem}")
             say(f"warning: {problem}")
+        confirm_shortening("that pause", longer_pause(outbox, scope, length), yes=yes)
         changed = outbox.pause(scope, by=by, why=why, duration=length)
         until = next((one.until for one in outbox.paused() if one.scope == scope), None)
     ending = f"until {instant_text(until)}" if until else f"until `{resume_command(scope)}`"

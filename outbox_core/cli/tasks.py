@@ -174,8 +174,8 @@ def errors(*, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 
 
     \b
     JSON: {"groups": [{"name", "error", "error_at", "count", "failed",
-      "retrying", "first_at", "last_at", "example": a task as in `list`}],
-      "more": N, "now"}
+      "retrying", "first_at", "last_at", "example": a task as in `list`,
+      "messages": [{"error", "tasks", "effect_id"}]}], "more": N, "now"}
     """  # noqa: D301 - click's no-wrap marker
     filters = TaskFilter(**terms)
     with opened() as outbox:

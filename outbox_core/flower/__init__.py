@@ -15,6 +15,7 @@ from outbox_core.flower import (
     actions,
     backfill_page,
     event_pages,
+    forms,
     limit_pages,
     pages,
     schedule_pages,
@@ -47,7 +48,7 @@ _ROUTES = {
     "/consumers": pages.ConsumersPage,
     "/pauses": pages.PausesPage,
     "/action": actions.ActionPage,
-    "/progress": actions.ProgressPage,
+    "/progress": forms.ProgressPage,
     r"/static/(outbox\.css|outbox\.js)": StaticPage,
 }
 _TEMPLATES = Path(__file__).with_name("templates")

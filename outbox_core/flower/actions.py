@@ -1,11 +1,10 @@
-"""Operator actions. Each is confirmed with a reason, runs in the background and has a progress page."""
+"""Operator actions, and the page on which each is confirmed with a reason."""
 
 from __future__ import annotations
 
 import secrets
 from dataclasses import dataclass
 from functools import partial
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl
 
@@ -18,27 +17,33 @@ from outbox_core.engine.limits.controls import OVERRIDABLE
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.workflows.steps import require_name
 from outbox_core.errors import InvalidInputError
-from outbox_core.flower.base import ActionRun, Page
 from outbox_core.flower.display import short
 from outbox_core.flower.event_pages import event_filters, event_query
+from outbox_core.flower.forms import FormPage
 from outbox_core.flower.limit_pages import limit_part
 from outbox_core.flower.pages import DEAD_FILTERS, find_letters
 from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
 from outbox_core.operations.explain.history import wait_text
-from outbox_core.operations.limits.api import parse_values
+from outbox_core.operations.limits.api import longer_hold, parse_values
 from outbox_core.operations.tasks.changes import TaskAction, states_for
 from outbox_core.operations.tasks.names import unknown_scope
-from outbox_core.operations.tasks.pausing import task_scope
+from outbox_core.operations.tasks.pausing import longer_pause, task_scope
 from outbox_core.operations.tasks.signals import parse_value, send_audited
 from outbox_core.tasks.ids import new_task_id
+from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
+    from datetime import datetime
+
+    from outbox_core.flower.jobs import ActionRun
+    from outbox_core.operations.tasks.errors import ErrorGroups
 
 
-_MAX_ARGUMENT_CHARS = 2_000
+_MAX_ARGUMENT_CHARS = 200
+_SHOWN_CAUSES = 5
 _PREVIEW: dict[str, Any] = {"by": "preview", "why": "preview", "dry_run": True}
 _TASKS_DONE = {
     "retry": "retried",
@@ -63,7 +68,8 @@ class _Action:
     """`run` takes the job, `by` and `why`, and returns a summary. `back` is the page that shows the result.
 
     An action on many items has a `preview` that counts them. Its `until` is posted as the parameter `bound`.
-    `paused` is what it would pause.
+    `paused` is what it would pause, and `longer` describes a pause or hold that it might shorten. For a retry,
+    `errors` groups the errors of the tasks that had failed by a time.
     """
 
     title: str
@@ -73,9 +79,11 @@ class _Action:
     preview: Callable[[], SettleReport] | None = None
     bound: str = ""
     paused: Scope | None = None
+    longer: str = ""
+    errors: Callable[[datetime | None], ErrorGroups] | None = None
 
 
-class ActionPage(Page):
+class ActionPage(FormPage):
     """GET previews an action, and POST starts it."""
 
     template = "action"
@@ -83,7 +91,8 @@ class ActionPage(Page):
     def _variables(self) -> dict[str, Any]:
         action = self._action()
         verb, scope = [*self.given("do").rsplit("-", 1), ""][:2]
-        preview = self.count(("preview", self.request.query), action.preview) if action.preview else None
+        counted = action.preview and self.count(("preview", self.request.query), partial(_preview, action))
+        preview, errors = counted or (None, None)
         about: dict[str, object] = {}
         detail = None
         if "id" in action.target and not delivery_of(action.target["id"]):
@@ -94,9 +103,12 @@ class ActionPage(Page):
                 about |= {"open_wait": detail.explanation.wait.name, "held_at": detail.task.held_at}
             elif verb == "end-wait" and detail.explanation.wait:
                 about["wait"] = wait_text(detail.explanation.wait)
+            elif detail.task.state is TaskState.FAILED:
+                about["error"] = detail.task.error
         elif scope == "schedule":
             schedule = self.outbox.task_schedule(action.target["schedule"])
-            about = {"call": f"{schedule.task}({schedule.arguments})", "when": schedule.when, "state": schedule.state}
+            call = f"{schedule.task}({short(schedule.arguments, _MAX_ARGUMENT_CHARS)})"
+            about = {"call": call, "when": schedule.when, "state": schedule.state}
         elif scope == "limit":
             about = self._about_limit()
         elif action.paused is not None:
@@ -109,6 +121,7 @@ class ActionPage(Page):
             "verb": verb,
             "about": about,
             "preview": preview,
+            "errors": errors,
             "steps": detail.explanation.steps if detail and verb == "retry" else (),
             "named": self._despite().get("despite", ()),
             "rate": DEFAULT_RATE,
@@ -126,20 +139,12 @@ class ActionPage(Page):
         }
         return {name: value for name, value in about.items() if value}
 
-    async def post(self) -> None:
-        """Start the action and show its progress."""
-        if job_id := await self.in_thread(self._start):
-            self.redirect(self.link("progress", job=job_id), status=HTTPStatus.SEE_OTHER)
-
-    def _start(self) -> str:
-        self.find_events()
+    def _prepare(self, job: ActionRun) -> Callable[..., str]:
         action = self._action()
-        request = operator_request(self.operator, self.given("why"), secrets.token_hex(8))
         if action.bound and "id" not in action.target and not self.filters(action.bound):
             raise InvalidInputError(f"{action.bound}: is required, so that work after the preview is left alone")
-        job = ActionRun(action.title, action.back, self.number("total", 0))
-        self.background.start(request.operation, job, partial(action.run, job, by=request.by, why=request.why))
-        return request.operation
+        job.title, job.back = action.title, action.back
+        return partial(action.run, job)
 
     def _action(self) -> _Action:  # noqa: PLR0911 - one return per kind of action
         verb = self.given("do")
@@ -179,16 +184,21 @@ class ActionPage(Page):
         else:
             raise InvalidInputError(f"kind: {target['kind']!r:.40} is not a kind of pause")
         duration = as_duration(target["duration"], "duration") if "duration" in target else None
+        longer = longer_pause(self.outbox, scope, duration)
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
             if verb == "resume":
                 changed = self.outbox.resume(scope, by=by, why=why).changed
                 return "Resumed." if changed else "Unchanged: it was not paused."
+            if longer and not self.given("shorten"):
+                return f"Unchanged: {longer}."
             changed = self.outbox.pause(scope, by=by, why=why, duration=duration)
             return "Paused." if changed else "Unchanged: it was already paused."
 
         title = f"{verb.title()} {self.scope_text(scope)}"
-        return _Action(title, target, self.link("pauses"), run, paused=scope if verb == "pause" else None)
+        return _Action(
+            title, target, self.link("pauses"), run, paused=scope if verb == "pause" else None, longer=longer
+        )
 
     def _change_schedule(self, verb: str) -> _Action:
         schedule = self.outbox.task_schedule(self.given("schedule"))
@@ -203,31 +213,33 @@ class ActionPage(Page):
     def _change_limit(self, verb: str) -> _Action:
         target = {"name": self.given("name"), **limit_part(self)}
         options = parse_values({name: self.given(name) for name in OVERRIDABLE}) if verb == "set" else {}
+        longer = ""
         if verb == "hold":
             options = {"duration": self.given("duration")}
+            longer = longer_hold(self.outbox, self.outbox.limit(**target).setting, self.given("duration") or 0)
         change = partial(getattr(self.outbox, f"{verb}_limit"), **target, **options)
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
+            if longer and not self.given("shorten"):
+                return f"Unchanged: {longer}."
             return "Unchanged." if change(by=by, why=why) is False else _LIMIT_DONE[verb]
 
         title = f"{'Change' if verb == 'set' else verb.title()} the limit {target['name']}"
-        return _Action(title, target, self.link("limit", **target), run)
+        return _Action(title, target, self.link("limit", **target), run, longer=longer)
 
     def _signal(self) -> _Action:
         target = self.filters("id", "tenant", "signal")
         name = require_name(self.given("signal"), "signal")
         value = parse_value(self.given("value") or "null", 'text needs double quotes, as in "yes"')
         task = self.outbox.task(self.given("id"), self.given("tenant") or None).task
-        signal_id = self.given("signal_id") or secrets.token_hex(8)
+        signal_id = secrets.token_hex(8)
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
             send = partial(self.outbox.signal, task.task_id, name, value, signal_id=signal_id, tenant=task.tenant_id)
             send_audited(self.outbox, task, send, operator_request(by, why, secrets.token_hex(8)))
             return "The signal is stored."
 
-        # With its id in the form, a second click sends nothing more.
-        back = self.task_url(task.task_id, task.tenant_id)
-        return _Action("Send a signal", {**target, "signal_id": signal_id}, back, run)
+        return _Action("Send a signal", target, self.task_url(task.task_id, task.tenant_id), run)
 
     def _erase_events(self) -> _Action:
         filters = event_filters(self)
@@ -292,7 +304,12 @@ class ActionPage(Page):
         back = self.link(
             "task" if "id" in filters else "tasks", **(dict(parse_qsl(self.given("list"))) if rows else filters)
         )
-        return _Action(title, filters, back, run, partial(change, **_PREVIEW), "as_of")
+        has_groups = verb == "retry" and filters.keys().isdisjoint({"id", "row", "search"})
+        errors = partial(self._errors, filters) if has_groups else None
+        return _Action(title, filters, back, run, partial(change, **_PREVIEW), "as_of", errors=errors)
+
+    def _errors(self, filters: Mapping[str, Any], until: datetime | None) -> ErrorGroups:
+        return self.find_tasks({"until": until, **filters, "state": TaskState.FAILED}).errors(limit=_SHOWN_CAUSES)
 
     def _settle_one(self, verb: str) -> _Action:
         item = self.given("id")
@@ -318,8 +335,7 @@ class ActionPage(Page):
     def _call_again(self) -> _Action:
         target = self.filters("id", "tenant")
         task = self.outbox.task(self.given("id"), target.get("tenant")).task
-        # With its id in the form, a second click calls nothing more.
-        new_id = self.given("new_id") or new_task_id(self.capp)
+        new_id = new_task_id(self.capp)
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
             report = self.outbox.find_tasks(task.effect_id).change("again", by=by, why=why, new_id=new_id)
@@ -329,29 +345,15 @@ class ActionPage(Page):
                 )
             return "The new call is stored."
 
-        return _Action("Run a task again", {**target, "new_id": new_id}, self.task_url(new_id, task.tenant_id), run)
+        return _Action("Run a task again", target, self.task_url(new_id, task.tenant_id), run)
+
+
+def _preview(action: _Action) -> tuple[SettleReport | None, ErrorGroups | None]:
+    report = action.preview() if action.preview else None
+    return report, action.errors(report.until) if action.errors and report and report.settled else None
 
 
 def _summary(done: str, report: SettleReport, taken: str = "already retried or cancelled") -> str:
     others = {taken: report.taken, "failed": report.failed}
     counts = [f"{report.settled:,} {done}", *(f"{count:,} {what}" for what, count in others.items() if count)]
     return f"{'' if report.ended else 'Stopped: '}{', '.join(counts)}."
-
-
-class ProgressPage(Page):
-    """GET shows a job, and POST stops it."""
-
-    template = "progress"
-
-    def _variables(self) -> dict[str, Any]:
-        job = self.background.jobs.get(self.given("job"))
-        if job is None or job.result.done():
-            return {"job": job}
-        self.scanned = job.scanned
-        return {"job": job, "refresh": 1}
-
-    def post(self) -> None:
-        """Stop after the current batch."""
-        if job := self.background.jobs.get(self.given("job")):
-            job.stopped = True
-        self.redirect(self.link("progress", job=self.given("job")), status=HTTPStatus.SEE_OTHER)

@@ -10,7 +10,7 @@ import time
 from base64 import b64decode
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from http import HTTPStatus
@@ -23,7 +23,6 @@ from urllib.parse import urlencode
 from flower.views import BaseHandler
 from tornado.web import HTTPError, RequestHandler, authenticated
 
-from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.scanning import showing_scans
 from outbox_core.common.terminal import login
 from outbox_core.common.times import as_time
@@ -33,6 +32,7 @@ from outbox_core.engine.mongo.features import INDEX_PENDING, lacks_index
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError, UnreachableError
 from outbox_core.flower import display
+from outbox_core.flower.jobs import Jobs
 from outbox_core.flower.tag_filter import tags_in
 from outbox_core.operations.doctor import uses_events
 
@@ -68,7 +68,6 @@ _COST_FACTOR = 10
 """A count is reused for this many times as long as it took, which bounds the load on the database."""
 
 _MAX_KEPT = 100
-_MAX_JOBS = 8
 
 _PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-Ip")
 _NEEDS_LOGIN = (
@@ -89,23 +88,6 @@ class _Count:
     scanned: str = ""
 
 
-@dataclass(slots=True)
-class ActionRun:
-    """An operator's action. `result` is its summary, `back` the page to return to, and `total` the previewed count."""
-
-    title: str
-    back: str
-    total: int
-    report: SettleReport = field(default_factory=SettleReport)
-    stopped: bool = False
-    scanned: str = ""
-    result: Future[str] = field(default_factory=Future)
-
-    def stopping(self) -> bool:
-        """Return whether an operator stopped it or Flower is exiting."""
-        return self.stopped or not threading.main_thread().is_alive()
-
-
 class Background:
     """The tab's threads, cached counts and recent jobs. They keep the database off Flower's event loop.
 
@@ -115,7 +97,9 @@ class Background:
     def __init__(self) -> None:
         self.pages = ThreadPoolExecutor(8, "outbox-pages")
         self.probes = ThreadPoolExecutor(1, "outbox-probes")
-        self.jobs: dict[str, ActionRun] = {}
+        self.jobs = Jobs()
+        self.menu = (False, False)
+        """The last values of a page's `has_events` and `has_tenants`."""
         self._counting = ThreadPoolExecutor(8, "outbox-counts")
         self._counts: dict[Hashable, _Count] = {}
         self._lock = threading.Lock()
@@ -140,24 +124,8 @@ class Background:
             count = self._counts.get(key)
         return count.scanned if count else ""
 
-    def start(self, job_id: str, job: ActionRun, work: Callable[[], str]) -> None:
-        """Run a job in its own thread, and wait briefly for it. Raises InvalidInputError if too many are running."""
-        with self._lock:
-            finished = [key for key, other in self.jobs.items() if other.result.done()]
-            if len(self.jobs) - len(finished) >= _MAX_JOBS:
-                raise InvalidInputError(f"{_MAX_JOBS} actions are running; wait for one, or stop it")
-            for key in finished[:-_MAX_KEPT]:
-                del self.jobs[key]
-            self.jobs[job_id] = job
-        threading.Thread(target=self._run, args=(job, work), name="outbox-action").start()
-        wait([job.result], _WAIT_S)
-
-    def _run(self, job: ActionRun, work: Callable[[], str]) -> None:
-        try:
-            with showing_scans(partial(setattr, job, "scanned")):
-                job.result.set_result(work())
-        except Exception as error:  # noqa: BLE001 - shown on the job's page
-            job.result.set_exception(error)
+    def forget_counts(self) -> None:
+        """Have the next pages count again, because an action has changed something."""
         with self._lock:
             self._counts.clear()
 
@@ -287,10 +255,11 @@ class Page(BaseHandler):
             self.render(f"outbox_{self.template}.html", is_incomplete=self._is_incomplete, **variables)
 
     def _read(self) -> dict[str, Any]:
-        self.find_events()
+        self._find_events()
+        self.background.menu = (self.has_events, self.has_tenants)
         return self._variables()
 
-    def find_events(self) -> None:
+    def _find_events(self) -> None:
         """Set `has_events` and `has_tenants`."""
         self.has_events = self.has_tenants = not self.outbox.settings.uses_mongo
         with suppress(OutboxError):  # A page that needs the database reports the error itself.
@@ -304,22 +273,29 @@ class Page(BaseHandler):
         """Return the function's result, or render its error and return None."""
         try:
             return await asyncio.wait_for(asyncio.wrap_future(self.background.pages.submit(function)), _TIMEOUT_S)
-        except InvalidInputError as error:
-            self._render_error(HTTPStatus.BAD_REQUEST, "Invalid request", str(error))
         except (OutboxError, TimeoutError) as error:
-            text = str(error) or f"It did not respond within {_TIMEOUT_S} seconds."
-            if isinstance(error, DefinitiveError) and type(error).__name__.endswith("NotFoundError"):
-                self._render_error(HTTPStatus.NOT_FOUND, "Not found", text)
-            elif lacks_index(error):
-                self._render_error(
-                    HTTPStatus.SERVICE_UNAVAILABLE, "The schema is out of date", INDEX_PENDING, refresh=5
-                )
-            elif not isinstance(error, UnreachableError) and await self._database_answers():
-                self._render_failed_query(error)
-            else:
-                database = "The database" if self.outbox.settings.postgres_url else "MongoDB"
-                self._render_error(HTTPStatus.SERVICE_UNAVAILABLE, f"{database} is unavailable", text, refresh=5)
+            await self.render_failure(error)
         return None
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the request has waited for the database as long as it may."""
+        return bool(self.request.request_time() > _TIMEOUT_S)
+
+    async def render_failure(self, error: OutboxError | TimeoutError) -> None:
+        """Render the page for an error."""
+        text = str(error) or f"It did not respond within {_TIMEOUT_S} seconds."
+        if isinstance(error, InvalidInputError):
+            self._render_error(HTTPStatus.BAD_REQUEST, "Invalid request", text)
+        elif isinstance(error, DefinitiveError) and type(error).__name__.endswith("NotFoundError"):
+            self._render_error(HTTPStatus.NOT_FOUND, "Not found", text)
+        elif lacks_index(error):
+            self._render_error(HTTPStatus.SERVICE_UNAVAILABLE, "The schema is out of date", INDEX_PENDING, refresh=5)
+        elif not isinstance(error, UnreachableError) and await self._database_answers():
+            self._render_failed_query(error)
+        else:
+            database = "The database" if self.outbox.settings.postgres_url else "MongoDB"
+            self._render_error(HTTPStatus.SERVICE_UNAVAILABLE, f"{database} is unavailable", text, refresh=5)
 
     async def _database_answers(self) -> bool:
         """This has its own thread, because slow queries may occupy all the others."""
@@ -347,10 +323,10 @@ class Page(BaseHandler):
         self.render("outbox_error.html", title=title, text=text, refresh=refresh)
 
     def get_template_namespace(self) -> dict[str, Any]:
-        """Add the helpers of the tab's templates. `refresh` is in seconds."""
-        helpers = {"link": self.link, "given": self.given, "show": display, "as_text": display.as_text, "refresh": 0}
+        """Add the helpers of the tab's templates. A page reloads every `refresh` seconds, unless it sets that to 0."""
+        helpers = {"link": self.link, "given": self.given, "show": display, "as_text": display.as_text}
         helpers |= {"when": display.when, "task_url": self.task_url, "work_url": self.work_url, "tenant": self.scope}
-        return {**super().get_template_namespace(), **helpers, "is_incomplete": False}
+        return {**super().get_template_namespace(), **helpers, "is_incomplete": False, "refresh": self.auto_refresh}
 
     @property
     def is_detail(self) -> bool:

@@ -34,8 +34,8 @@ OTHER_FAILURES = "event,delivery"
 
 _PRECISE_BELOW = 10
 _COLORS = {
-    **dict.fromkeys(("active", "succeeded"), "success"),
-    **dict.fromkeys(("overdue", "failing", "broken", "failed"), "danger"),
+    **dict.fromkeys(("active", "succeeded", "answered"), "success"),
+    **dict.fromkeys(("overdue", "failing", "broken", "failed", "refused"), "danger"),
     **dict.fromkeys(("paused", "retrying", "held", CHANGED, CONTINUED, "caught", "skipped", "not reached"), "warning"),
     "running": "info",
 }

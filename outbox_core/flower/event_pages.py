@@ -83,4 +83,4 @@ class EventPage(Page):
             work = {one.effect_id: one for one in self.outbox.find_tasks(tenant=tenant, event=found.event_id)}
             with suppress(EventNotFoundError, InvalidInputError):  # Only its explanation can describe a damaged event.
                 detail = self.outbox.event(found.event_id, tenant)
-        return {"found": found, "detail": detail, "work": work, "refresh": self.auto_refresh}
+        return {"found": found, "detail": detail, "work": work}

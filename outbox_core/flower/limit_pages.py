@@ -8,8 +8,6 @@ from outbox_core.engine.limits.charges import Key
 from outbox_core.flower.base import Page
 from outbox_core.operations.limits.describing import describe_wait
 
-_LOADING_REFRESH_S = 1
-
 
 class LimitsPage(Page):
     """Each limit, with its use and its waiting calls."""
@@ -17,10 +15,7 @@ class LimitsPage(Page):
     template = section = "limits"
 
     def _variables(self) -> dict[str, Any]:
-        limits = self.count("limits", self.outbox.limits)
-        is_loading = limits is None  # The read continues in the background.
-        refresh_s = _LOADING_REFRESH_S if is_loading else self.auto_refresh
-        return {"limits": limits, "refresh": refresh_s}
+        return {"limits": self.count("limits", self.outbox.limits)}
 
 
 class LimitPage(Page):

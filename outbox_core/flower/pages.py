@@ -45,7 +45,7 @@ class DeadLettersPage(Page):
         groups: Counter[LetterGroup] = Counter()
         for of_tenant in (counted or {}).values():
             groups.update(of_tenant)
-        return {"filters": filters, "page": page, "groups": groups, "refresh": int(counted is None)}
+        return {"filters": filters, "page": page, "groups": groups, "is_counting": counted is None}
 
 
 class DeliveryPage(Page):
@@ -75,9 +75,7 @@ class SubscriptionsPage(PerTenantPage):
             listing["rows"][:0] = [replace(one, tenant_id=tenant) for one in of_all]
         keys = [(one.tenant_id, one.sub_id) for one in listing["rows"]]
         backlogs = self.count(("backlogs", *keys), partial(backlogs_of, self.outbox.store, listing["rows"]))
-        if backlogs is None:
-            return {**listing, "paused": paused, "backlogs": dict.fromkeys(keys, Backlog()), "refresh": 1}
-        return {**listing, "paused": paused, "backlogs": backlogs}
+        return {**listing, "paused": paused, "backlogs": backlogs or dict.fromkeys(keys, Backlog())}
 
 
 class SubscriptionPage(Page):
@@ -97,7 +95,6 @@ class SubscriptionPage(Page):
             "state": _state_of(detail, owner),
             "pauses": widest_first[:_SHOWN_PAUSES],
             "verb": "resume" if any(pause.scope == own_scope for pause in detail.pauses) else "pause",
-            "refresh": self.auto_refresh,
         }
 
 
@@ -124,11 +121,13 @@ class ConsumersPage(PerTenantPage):
 
 
 class PausesPage(Page):
-    """Active pauses."""
+    """Active pauses. The one whose key is the parameter `id` comes first."""
 
     template = section = "pauses"
 
     def _variables(self) -> dict[str, Any]:
         pauses = [pause for pause in self.outbox.paused() if pause.scope.key > self.given("after")]
         pauses = [one for one in pauses if not self.scope or one.scope.tenant_id in {"", ALL_TENANTS, self.scope}]
-        return {"pauses": pauses[:ROWS], "after": pauses[ROWS - 1].scope.key if len(pauses) > ROWS else ""}
+        linked = [one for one in pauses if one.scope.key == self.given("id")]
+        shown = linked + [one for one in pauses[:ROWS] if one not in linked]
+        return {"pauses": shown, "after": pauses[ROWS - 1].scope.key if len(pauses) > ROWS else ""}

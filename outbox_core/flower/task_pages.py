@@ -17,9 +17,9 @@ from outbox_core.flower.output_parts import read_output
 from outbox_core.flower.step_rows import retries_of
 from outbox_core.flower.tag_filter import tags_in
 from outbox_core.flower.tree import current_counts
-from outbox_core.flower.workflow_pages import folded_workflow, tree_variables
+from outbox_core.flower.workflow_pages import MAX_LIVE_MEMBERS, folded_workflow, tree_variables
 from outbox_core.operations.explain.history import wait_text
-from outbox_core.operations.explain.obstacles import Fault
+from outbox_core.operations.explain.reasons import Fault
 from outbox_core.operations.paging import tasks_by_key
 from outbox_core.operations.relay import backlog_notice, needs_attention, unknown_task_hint
 from outbox_core.operations.tasks.names import unknown_terms
@@ -44,11 +44,8 @@ _ERROR_FILTERS = (
 )  # fmt: skip
 TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search", "step", "row")
 _COLUMNS = (*COUNTED, "runs", "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
-_UNFINISHED = set(COUNTED) - {TaskState.FAILED}
 _TOP = 6
 _SIGNALS = 200
-_MAX_LIVE_MEMBERS = 100_000
-"""Counting reads each member of a group, so a list of workflows with more members is not reloaded automatically."""
 
 
 class _TaskViewPage(Page):
@@ -115,7 +112,7 @@ class SummaryPage(_TaskViewPage):
         failed = tasks(state=TaskState.FAILED).page(limit=_TOP).tasks
         summary = self.summary()
         if summary is None:
-            return {"summary": None, "refresh": 1}
+            return {"summary": None}
         waiting = [queue for queue in summary.by_queue if queue.waiting and queue.key != REST]
         unserved = [queue for queue in waiting if not any(worker.consumes(queue.key) for worker in workers)]
         overview = self.overview()
@@ -138,7 +135,6 @@ class SummaryPage(_TaskViewPage):
             "relay_warns": backlog and needs_attention(backlog),
             "alarms": [one for one in conditions if (one.alarm, one.subject) not in warned],
             "links_of_alarm": partial(alarm_links, self, task_names=names),
-            "refresh": self.auto_refresh,
         }
 
     def _sorted(self, rows: Sequence[TaskFigures]) -> list[TaskFigures]:
@@ -230,7 +226,6 @@ class ErrorsPage(_TaskViewPage):
             "found": found,
             "query": query,
             "unknown": self.unknown(filters) if found and not found.groups else (),
-            "refresh": 1 if found is None else self.auto_refresh,
         }
 
 
@@ -244,7 +239,7 @@ class WorkflowsPage(_TaskViewPage):
         every = {"state": ",".join(TaskState)} if self.given("state") == "all" else {}
         read = partial(self.outbox.find_workflows, **(terms | every), tags=tags_in(self.given("tag")))
         listing = read_listing(self, read, _by_root)
-        is_costly = listing.is_costly or sum(one.total for one in listing.rows.values()) > _MAX_LIVE_MEMBERS
+        is_costly = listing.is_costly or sum(one.total for one in listing.rows.values()) > MAX_LIVE_MEMBERS
         durable = [name for name, task in self.capp.tasks.items() if is_durable(task)]
         return {
             "listing": listing,
@@ -308,7 +303,7 @@ class TaskDetailPage(_TaskViewPage):
             "run": self._run_record(detail.task) if detail else None,
             "is_fault": any(isinstance(reason, Fault) for reason in reasons),
             "shown": _SIGNALS,
-            "refresh": 2 if states & _UNFINISHED else 0,
+            "refresh": self.auto_refresh if states.intersection(COUNTED) else 0,
         }
 
     def _retries(self, rows: Sequence[Row]) -> dict[str, list[Retry]]:
@@ -347,4 +342,4 @@ class WorkersPage(_TaskViewPage):
         running = self.outbox.find_tasks(state=TaskState.RUNNING, tenant=self.scope or None, kind=self.listed_kind)
         page = running.page(after=self.given("after"), limit=ROWS)
         refusal = None if any(worker.alive for worker in workers) else self.write_refusal()
-        return {"workers": workers, "refusal": refusal, "page": page, "refresh": self.auto_refresh}
+        return {"workers": workers, "refusal": refusal, "page": page}

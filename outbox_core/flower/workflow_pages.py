@@ -10,6 +10,7 @@ from outbox_core.common.ids import is_event_id
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page
+from outbox_core.flower.display import COUNTED
 from outbox_core.flower.step_rows import steps_of
 from outbox_core.flower.timeline import Timeline
 from outbox_core.flower.tree import Tree, lone_node
@@ -40,6 +41,8 @@ _ACTIONS = (
 )
 _MAX_AUDITED_TASKS = 10
 _MAX_ACTIONS = 10
+MAX_LIVE_MEMBERS = 100_000
+"""Counting reads each member of a group, so a page with more members is not reloaded automatically."""
 
 
 def folded_workflow(outbox: Outbox, any_id: str, tenant: str | None) -> WorkflowView | None:
@@ -121,4 +124,7 @@ class MembersPage(Page):
         page = member_page(self.outbox.store, group_id, tenant_id, state, slice(start, start + ROWS))
         if page is None:
             raise EffectNotFoundError(f"there is no group {group_id!r:.200}; a finished group expires")
-        return {"page": page, "start": start, "after": start + ROWS if start + ROWS < page.total else ""}
+        counts = page.group.counts
+        is_live = sum(counts.values()) <= MAX_LIVE_MEMBERS and not counts.keys().isdisjoint(COUNTED)
+        after = start + ROWS if start + ROWS < page.total else ""
+        return {"page": page, "start": start, "after": after, "refresh": self.auto_refresh if is_live else 0}

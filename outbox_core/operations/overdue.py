@@ -15,7 +15,8 @@ from outbox_core.operations.check_results import MAX_LISTED, CheckResult
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.history import span
 from outbox_core.operations.explain.limits import limit_use
-from outbox_core.operations.explain.obstacles import Fault, Unhindered, obstacles
+from outbox_core.operations.explain.obstacles import obstacles
+from outbox_core.operations.explain.reasons import Fault, Unhindered
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence

@@ -171,7 +171,7 @@ class PageSettler:
         steps = (step for at, step in task.steps.items() if self._is_forgotten(at))
         positions = {step.signal_position for step in steps if step.holds_signal}
         return {
-            int(at): Signal(one.signal_id, one.name, one.value, one.at)
+            int(at): Signal(one.signal_id, one.name, one.value, one.at, one.is_question)
             for at, one in task.signals.items()
             if at in positions and at.isdecimal()
         }

@@ -456,11 +456,16 @@ def _forget_results(self: _OwnTask, backend: str, *task_ids: str) -> None:
     self.app.outbox.tasks.forget_results(backend, task_ids)
 
 
+def _delivered_by(run: ClaimedTask, signal_id: str, name: str, value: str) -> Signal:
+    headers = read_message(run.call.message)
+    sent_at = datetime.fromisoformat(headers["sent_at"]) if headers.get("sent_at") else run.effect.created_at
+    return Signal(signal_id, name, value, sent_at, bool(headers.get("is_question")))
+
+
 def _deliver(self: _OwnTask, task_id: str, signal_id: str, name: str, value: str) -> None:
     """Pass a signal to its task, once the signal's transaction has committed and the task has been called."""
     run = self.attempt.run
-    sent_at = read_message(run.call.message).get("sent_at")
-    signal = Signal(signal_id, name, value, datetime.fromisoformat(sent_at) if sent_at else run.effect.created_at)
+    signal = _delivered_by(run, signal_id, name, value)
     store = self.app.outbox.store
     is_delivered = deliver_signal(run.store, run.runtime.checks, task_id, signal)
     if not is_delivered and (merged := followed(store.results, task_id, run.effect.tenant_id)):
@@ -481,7 +486,7 @@ def _signal_entity(self: _OwnTask, _task_name: str, signal_id: str, name: str, h
     value, calls = hidden
     waited = run.now() - run.effect.created_at
     call = replace(decode_calls(calls, waited)[0], task_id=new_task_id(self.app), relayed=False)
-    signal = Signal(signal_id, name, json.dumps(value, ensure_ascii=False), run.effect.created_at)
+    signal = _delivered_by(run, signal_id, name, json.dumps(value, ensure_ascii=False))
     try:
         send_to_entity(self.app.outbox.store, run.runtime, call, signal, may_repeat=True, is_late=True)
     except CallEndedError as error:

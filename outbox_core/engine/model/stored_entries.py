@@ -289,3 +289,8 @@ class SignalEntry:
     def at(self) -> datetime | None:
         """When it was sent."""
         return stored_time(self.document, "at")
+
+    @property
+    def is_question(self) -> bool:
+        """Whether its sender waits for a reply."""
+        return self.document.get("is_question") is True

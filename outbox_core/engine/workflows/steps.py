@@ -77,6 +77,8 @@ class Signal:
     value: str
     at: Time | None = field(default=None, compare=False)
     """When it was stored, or written in its transaction. Release 0.8.0 does not store it."""
+    is_question: bool = field(default=False, compare=False)
+    """Whether `ask` has sent it. Only operators' tools read this."""
 
 
 class PageRange(NamedTuple):

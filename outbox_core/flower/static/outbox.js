@@ -14,7 +14,7 @@ document.addEventListener("click", ({ target }) => {
 // Returns the tab's content at a URL, or null if Flower does not respond.
 async function fetchContent(url) {
   try {
-    const html = await (await fetch(url)).text();
+    const html = await (await fetch(new URL(url, location.href))).text();
     return new DOMParser().parseFromString(html, "text/html").getElementById("outbox");
   } catch {
     return null;

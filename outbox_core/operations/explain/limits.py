@@ -14,6 +14,7 @@ from outbox_core.engine.limits.limiters import TENANT_LIMIT
 from outbox_core.engine.limits.quotas import capacity_of, control_keys
 from outbox_core.operations.explain.ahead import Place, ahead_text, calls_ahead, key_ahead_text, key_turn
 from outbox_core.operations.explain.history import moment, span
+from outbox_core.operations.explain.reasons import Cause, Reason
 from outbox_core.operations.limits.reading import OF_TASK, shared_keys
 from outbox_core.operations.masking import charges_for_display, quoted_key
 
@@ -96,7 +97,8 @@ def _wait(
         start = f"at {moment(limiter.now + timedelta(seconds=min(wait_s, _LONGEST_WAIT_S)))} at the earliest"
     key = _key_of(effect, limit)
     use = use or "and the calls ahead of it will use that up"
-    text = f"{_subject(limit, key)}, {use}; {place.text}; it may start {start}; {_remedy(context, effect, limit, key)}"
+    remedy = _remedy(context, effect, limit, key)
+    text = Reason(f"{_subject(limit, key)}, {use}; {place.text}; it may start {start}; {remedy}", remedy.cause)
     room = min(saved if may_overtake or place is turn else math.inf, _permits(context, limiter).free)
     return _Wait(wait_s, wait_s > 0 or place.ahead + 1 > room, text)
 
@@ -116,7 +118,7 @@ def _subject(limit: AppliedLimit, key: str) -> str:
     return f"{text}; its key is {quoted_key(key)}" if limit.digest else text
 
 
-def _remedy(context: ExplainContext, effect: StoredEffect, limit: AppliedLimit, key: str) -> str:
+def _remedy(context: ExplainContext, effect: StoredEffect, limit: AppliedLimit, key: str) -> Reason:
     """Name the command for only this tenant and key, unless a wider hold must be released."""
     quota = limit.quota
     tenant_id = limit.tenant_id if quota.per_tenant else ""
@@ -126,16 +128,18 @@ def _remedy(context: ExplainContext, effect: StoredEffect, limit: AppliedLimit, 
         verb = "release"
         scopes = [max(scopes, key=lambda scope: limit.controls.hold(quota, *scope).until)]
     tenant_id, digest = scopes[-1]
-    words = ["outbox", "limits", verb, _name_in_commands(context, limit)]
-    if tenant_id:
-        words += ["--tenant", tenant_id]
-    if not digest:
-        return f"`{shlex.join(words)}` changes that"
-    if _can_be_typed(key, digest):
-        return f"`{shlex.join([*words, '--key', key])}` changes that"
-    if charge_for(effect.charges, quota.key).key == Key(key, digest):
-        return f"`{shlex.join([*words, '--key-digest', digest])}` changes that"
-    return f"`{shlex.join(words)} --key KEY`, with the hidden key, changes that"  # A digest reveals a short secret.
+    query = {"name": _name_in_commands(context, limit), "tenant": tenant_id}
+    words = ["outbox", "limits", verb, query["name"], *(["--tenant", tenant_id] if tenant_id else [])]
+    cause = Cause("limit", "limit", {**query, "key_digest": digest})
+    if digest and _can_be_typed(key, digest):
+        words += ["--key", key]
+    elif digest and charge_for(effect.charges, quota.key).key == Key(key, digest):
+        words += ["--key-digest", digest]
+    elif digest:  # A digest reveals a short secret.
+        return Reason(
+            f"`{shlex.join(words)} --key KEY`, with the hidden key, changes that", cause._replace(query=query)
+        )
+    return Reason(f"`{shlex.join(words)}` changes that", cause)
 
 
 def _name_in_commands(context: ExplainContext, limit: AppliedLimit) -> str:

@@ -288,6 +288,14 @@ class SignalSummary:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class QuestionSummary(SignalSummary):
+    """A signal from `ask`. Its `state` is unread, read, answered or refused."""
+
+    state: str
+    reply: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class WaitSummary:
     """The step in which a task is suspended. `kind` is sleep, wait_for, receive or call.
 
@@ -310,8 +318,8 @@ class EffectExplanation:
     """An effect with its attempts, subscription, event and card, if any.
 
     `row` is None if the effect was removed; `run` may outlive it. `asked` lists operator actions from the audit log,
-    oldest first. Only a task has `steps`, `signals`, a `wait`, a `status` in Celery's words and the `reasons` why it
-    has not run. `skipped_wait` and `patches` are as in `TaskDetail`.
+    oldest first. Only a task has `steps`, `signals`, `questions`, a `wait`, a `status` in Celery's words and the
+    `reasons` why it has not run. `skipped_wait` and `patches` are as in `TaskDetail`.
 
     In a `TaskDetail`, `steps` has only the last 2,000, and `earlier_steps` counts the others.
     """
@@ -328,6 +336,7 @@ class EffectExplanation:
     steps: tuple[StepSummary, ...] = ()
     earlier_steps: int = 0
     signals: tuple[SignalSummary, ...] = ()
+    questions: tuple[QuestionSummary, ...] = ()
     wait: WaitSummary | None = None
     status: str = ""
     reasons: tuple[str, ...] = ()

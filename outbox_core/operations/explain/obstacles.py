@@ -13,6 +13,7 @@ from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.operations.explain.ahead import MAX_AHEAD, ahead_text, key_turn
 from outbox_core.operations.explain.history import STAGED_WAIT, moment, span
 from outbox_core.operations.explain.limits import limit_waits, listed, waits_behind_others
+from outbox_core.operations.explain.reasons import Cause, Fault, Reason, Unhindered
 from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import task_state
@@ -25,18 +26,6 @@ if TYPE_CHECKING:
     from outbox_core.operations.explain.context import ExplainContext
 
 _UNLISTED = "workers without the privilege to report are not listed"
-
-
-class Fault(str):
-    """A reason for a wait that will not end by itself."""
-
-    __slots__ = ()
-
-
-class Unhindered(str):
-    """The reason for the wait of a due task that nothing but its turn is known to hold back."""
-
-    __slots__ = ()
 
 
 def obstacles(context: ExplainContext, effect: StoredEffect) -> list[str]:
@@ -65,10 +54,11 @@ def _pauses(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
     pauses = [pause for pause in pauses if pause.scope.kind is PauseKind.TENANT or not effect.is_revoked]
     for pause in pauses:
         text = f"{pause.scope.as_tasks} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"
+        cause = Cause("pause", "pauses", {"id": pause.scope.key})
         if pause.until:
-            yield f"{text}; that ends at {moment(pause.until)}, or with `{resume_command(pause.scope)}`"
+            yield Reason(f"{text}; that ends at {moment(pause.until)}, or with `{resume_command(pause.scope)}`", cause)
         else:
-            yield Fault(f"{text}; lift the pause with `{resume_command(pause.scope)}`")
+            yield Fault(f"{text}; lift the pause with `{resume_command(pause.scope)}`", cause)
     if effect.state == State.PAUSED and not pauses:
         yield "no pause holds it any more, so a worker will resume it"
 
@@ -82,9 +72,11 @@ def _ordering(context: ExplainContext, effect: StoredEffect) -> str:
         return f"{key} is free, and a worker will pass it to the first task that waits for it"
     holder = context.store.effects.stored([holder.effect_id]).get(holder.effect_id, holder)
     task_id = split_key(holder.effect_id)[-1]
+    cause = Cause("task", "effect", {"id": holder.effect_id})
     if holder.state == State.FAILED:
-        return Fault(f"{key} is blocked by the failed task {task_id}; retry or cancel that task")
-    return f"{key} is blocked by task {task_id}, which is {task_state(holder, context.now)} and must finish first"
+        return Fault(f"{key} is blocked by the failed task {task_id}; retry or cancel that task", cause)
+    state = task_state(holder, context.now)
+    return Reason(f"{key} is blocked by task {task_id}, which is {state} and must finish first", cause)
 
 
 def _missing_worker(context: ExplainContext, effect: StoredEffect) -> str:

@@ -12,7 +12,7 @@ from outbox_core.common.redaction import redact_value, without_values
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import StepKind
-from outbox_core.operations.explain.model import SignalSummary, StepSummary, WaitSummary
+from outbox_core.operations.explain.model import QuestionSummary, SignalSummary, StepSummary, WaitSummary
 from outbox_core.tasks.display import hidden_in_task, hides_arguments, one_line, read_error
 
 if TYPE_CHECKING:
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import SignalEntry, StepEntry
 
+_SHOWN_REPLIES = 20
 _REDACTED_CHARS = 1_000_000
 _SHORT_CHARS = 1_000
 """Redacting is slow, so a longer result is described by its size if `_REDACTED_CHARS` of results follow it."""
@@ -109,6 +110,32 @@ def describe_signals(task: StoredEffect) -> tuple[SignalSummary, ...]:
         for position, signal in task.signals.items()
         if position not in taken
     )
+
+
+def describe_questions(task: StoredEffect, earlier: EarlierSteps = NONE_EARLIER) -> tuple[QuestionSummary, ...]:
+    """Return the questions without a reply, oldest first, and then the last ones that have a reply."""
+    signals = task.signals
+    replies = {step.reply_to: step for step in task.steps.values() if step.reply_to}
+    waiting = [at for at, signal in signals.items() if signal.is_question and signal.signal_id not in replies]
+    answered = [at for at, signal in signals.items() if signal.signal_id in replies][-_SHOWN_REPLIES:]
+    if not (waiting or answered):
+        return ()
+    hidden = hides_arguments(task)
+    secrets = [*earlier.secrets, *hidden_in_task(task)]
+    taken = {step.signal_position for step in task.steps.values()}
+    questions = []
+    for position in (*waiting, *answered):
+        signal = signals[position]
+        reply = replies.get(signal.signal_id)
+        question = QuestionSummary(
+            signal_id=one_line(signal.signal_id),
+            name=one_line(signal.name),
+            value="" if hidden else _json_value(signal.value, signal.name, secrets),
+            state=(_note(reply, signals) or "answered") if reply else "read" if position in taken else "unread",
+            reply=_step_value(reply, signal.name, signals, secrets) if reply and not hidden else "",
+        )
+        questions.append(question)
+    return tuple(questions)
 
 
 def waiting_step(task: StoredEffect) -> tuple[str, StepEntry] | None:

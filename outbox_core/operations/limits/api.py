@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.ids import Id
     from outbox_core.operations.limits.changing import LimitChanges
-    from outbox_core.operations.limits.reading import LimitStatus
+    from outbox_core.operations.limits.reading import LimitSetting, LimitStatus
 
 NO_VALUE = "none"
 """In a command or a form, this removes the rate or the concurrency of a limit."""
@@ -157,3 +157,11 @@ def parse_values(given: Mapping[str, str | None]) -> dict[str, object]:
             is_count = name != "rate_limit" and text.isascii() and text.isdigit()
             values[name] = int(text[:20]) if is_count else text
     return values
+
+
+def longer_hold(outbox: Wiring, setting: LimitSetting, duration: Duration) -> str:
+    """Describe the active hold that a new one with this duration might shorten, or return ""."""
+    until = setting.held_until
+    if until is None or until - outbox.store.maintenance.now() <= as_duration(duration, "duration"):
+        return ""
+    return f"it is already held until {until:%Y-%m-%d %H:%M:%S} UTC, by {setting.held_by}"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from dataclasses import dataclass
+import re
+from collections import Counter, defaultdict
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.workers import only_default_queue
@@ -20,11 +21,26 @@ if TYPE_CHECKING:
     from outbox_core.tasks.scan import ErrorCount, TaskScan
 
 
+_READ_MESSAGES = 1_000
+_SHOWN_MESSAGES = 5
+_WORD_WITH_DIGIT = re.compile(r"\b[^\W\d]*\d\w*")
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorMessage:
+    """An error without secrets, how many tasks have it, and one of them."""
+
+    error: str
+    tasks: int
+    effect_id: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ErrorGroup:
     """The tasks with one `name` whose latest run raised the class `error` at the place `error_at`.
 
     `first_at` and `last_at` are the earliest and the latest of those failures. `example` is None if it has expired.
+    `messages` has up to five different errors of the latest 1,000 tasks.
     """
 
     name: str
@@ -35,6 +51,12 @@ class ErrorGroup:
     first_at: datetime
     last_at: datetime
     example: StoredTask | None
+    messages: Sequence[ErrorMessage] = ()
+
+    @property
+    def with_other_messages(self) -> int:
+        """The number of its tasks that `messages` does not count."""
+        return max(self.count - sum(message.tasks for message in self.messages), 0)
 
     @property
     def count(self) -> int:
@@ -60,16 +82,40 @@ def error_groups(store: Store, scan: TaskScan, limit: int) -> ErrorGroups:
     examples = {
         cause: max(by_cause[cause], key=lambda count: (count.failed, count.last_at)).example for cause in causes
     }
-    rows = [row.with_subscribed(scan.subscribed) for row in rows_by_id(store, examples.values())]
+    messages = {cause: _different_messages(store, scan, *cause) for cause in causes}
+    shown = {*examples.values(), *(effect_id for counts in messages.values() for effect_id in counts)}
+    rows = [row.with_subscribed(scan.subscribed) for row in rows_by_id(store, shown)]
     default_queue = only_default_queue(store.workers) if rows else ""
     tasks = {
         row.effect_id: stored_task(row, scan.now, default_queue=default_queue) for row in with_arguments(store, rows)
     }
-    groups = [_group(by_cause[cause], tasks.get(examples[cause])) for cause in causes]
+    groups = []
+    for cause in causes:
+        found = [ErrorMessage(tasks[one].error, count, one) for one, count in messages[cause].items() if one in tasks]
+        groups.append(_group(by_cause[cause], tasks.get(examples[cause]), found))
     return ErrorGroups(groups, len(by_cause) - len(groups), scan.now)
 
 
-def _group(counts: Sequence[ErrorCount], example: StoredTask | None) -> ErrorGroup:
+def _different_messages(store: Store, scan: TaskScan, name: str, error: str, error_at: str) -> dict[str, int]:
+    """Return the number of tasks with each of the messages to show, by the effect id of the latest one.
+
+    Messages that differ only in ids or numbers come last, so that they cannot hide one with other words.
+    """
+    by_message: dict[str, list[str]] = defaultdict(list)
+    of_cause = replace(scan, name=name, error=error, error_at=error_at)
+    for effect_id, message in store.search.last_errors(of_cause, _READ_MESSAGES):
+        by_message[message].append(effect_id)
+    wordings: Counter[str] = Counter()
+    ranks = {}
+    for message in sorted(by_message, key=lambda one: -len(by_message[one])):
+        wording = _WORD_WITH_DIGIT.sub("", message)
+        ranks[message] = wordings[wording]
+        wordings[wording] += 1
+    chosen = sorted(ranks, key=ranks.__getitem__)[:_SHOWN_MESSAGES]
+    return {by_message[message][0]: len(by_message[message]) for message in chosen}
+
+
+def _group(counts: Sequence[ErrorCount], example: StoredTask | None, messages: Sequence[ErrorMessage]) -> ErrorGroup:
     return ErrorGroup(
         name=counts[0].name,
         error=counts[0].error,
@@ -79,4 +125,5 @@ def _group(counts: Sequence[ErrorCount], example: StoredTask | None) -> ErrorGro
         first_at=min(count.first_at for count in counts),
         last_at=max(count.last_at for count in counts),
         example=example,
+        messages=messages,
     )

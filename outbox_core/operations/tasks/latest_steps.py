@@ -30,7 +30,7 @@ class _Searched(NamedTuple):
 
 _MAX_REMEMBERED_PAGES = 20_000
 _searched: dict[str, _Searched] = {}
-"""A page of steps never changes, and Flower reads an unfinished task again every two seconds."""
+"""A page of steps never changes, and Flower reads an unfinished task again every few seconds."""
 
 
 def with_latest_steps(store: Store, task: StoredEffect) -> tuple[StoredEffect, EarlierSteps]:

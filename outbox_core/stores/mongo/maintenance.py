@@ -189,6 +189,11 @@ class MongoMaintenance:
         with translated():  # The roles of workers may not remove them. The TTL index does.
             self._database["revocations"].update_many(revocations_filter(keys), {"$set": {"at": EPOCH}})
 
+    def count_audited(self, by: str, why: str, since: datetime) -> int:
+        query = {"tenant_id": {"$gt": ""}, "at": {"$gte": since}, "by": by, "why": why}
+        with translated():
+            return self._database[AUDIT].count_documents(query, hint="by_time")
+
     def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         with translated():
             return revocation_times(self._tolerant("revocations").find(revocations_filter(keys)))

@@ -151,6 +151,15 @@ class MongoSearch:
             _error_count(one) for part in scan.parts() for one in self._by_error(part, *error_stages(part), *largest)
         ]
 
+    def last_errors(self, scan: TaskScan, limit: int) -> Sequence[tuple[str, str]]:
+        def read(part: TaskScan) -> list[Mapping[str, Any]]:
+            effects = raw(self._database[EFFECTS])
+            found = effects.find(scan_filter(part), {"last_error": 1}, sort=scan_order(part), hint=scan_index(part))
+            return list(map(readable, found.limit(limit).batch_size(limit)))
+
+        rows = (row for part in scan.parts() for row in _with_best_index(part, read))
+        return [(stored_text(row, "_id"), stored_text(row, "last_error")) for row in rows]
+
     def error_classes(self, scan: TaskScan) -> Sequence[str]:
         group = {"$group": {"_id": "$error_class"}}
         return [

@@ -221,7 +221,8 @@ def _holding(payload: str, tasks: Sequence[NewTask]) -> NewTask:
 def encode_signal(sent: SqlSignal) -> str:
     """Return the row of a signal."""
     signal = sent.signal
-    return _payload(signal=[sent.task_id, signal.signal_id, signal.name, signal.value, sent.tenant_id, sent.own_tenant])
+    fields = [sent.task_id, signal.signal_id, signal.name, signal.value, sent.tenant_id, sent.own_tenant]
+    return _payload(signal=[*fields, True] if signal.is_question else fields)
 
 
 def encode_event(published: TenantEvent) -> str:
@@ -357,11 +358,13 @@ def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal | Tena
     raise DefinitiveError(f"it has format {version}, and this release reads up to {UNDO_FORMAT}; upgrade the workers")
 
 
-def _signal(task_id: str, signal_id: str, name: str, value: str, tenant_id: str | None, own_tenant: str) -> SqlSignal:
+def _signal(
+    task_id: str, signal_id: str, name: str, value: str, tenant_id: str | None, own_tenant: str, *is_question: bool
+) -> SqlSignal:
     require_event_id(task_id, "task_id")
     require_event_id(signal_id, "signal_id")
     json.loads(value)
-    signal = Signal(signal_id, require_name(name, "a signal's name"), value)
+    signal = Signal(signal_id, require_name(name, "a signal's name"), value, is_question=any(is_question))
     tenant_id = None if tenant_id is None else require_id(tenant_id, "tenant")
     return SqlSignal(task_id, signal, tenant_id, require_id(own_tenant, "tenant"))
 

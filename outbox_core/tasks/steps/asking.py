@@ -118,9 +118,9 @@ class _Question:
         """Send the signal."""
         outbox = self._outbox
         self._refuse_own_call()
-        is_first = outbox._signal(self._target, name, value, self._signal_id, self._tenant, None) is not False  # noqa: SLF001 - not for applications
+        has_it = outbox._signal(self._target, name, value, self._signal_id, self._tenant, is_question=True)  # noqa: SLF001 - not for applications
         task = self._task = self._find(Fetched(outbox.store.results))
-        if not is_first:
+        if has_it is False:
             if task is not None and task.revoked and not task.has_signal:
                 raise CallEndedError(f"task {task.task_id} has been cancelled, so it takes no signals")
             raise InvalidInputError(f"task {self._task_id} has had another signal with the id {self._signal_id!r}")

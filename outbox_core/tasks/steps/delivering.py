@@ -251,15 +251,20 @@ def _delivery_to(recipient: Recipient, signal: Signal) -> NewTask:
 
 def delivery_call(tenant_id: str, task_id: str, queue: str, signal: Signal) -> NewTask:
     """Return the call that delivers a signal. Its key keeps the order of a task's signals."""
-    sent = {"sent_at": signal.at.isoformat()} if signal.at else None  # A fifth argument would unmask the value.
     return NewTask(
         tenant_id=tenant_id,
         task_id=_delivery_prefix(task_id) + _digest(signal.signal_id),
         bot_id=DELIVER,
-        message=plain_message(task_id, signal.signal_id, signal.name, signal.value, headers=sent),
+        message=plain_message(task_id, signal.signal_id, signal.name, signal.value, headers=headers_of(signal)),
         queue=StoredQueue.parse(queue).name,
         key=_delivery_key(task_id),
     )
+
+
+def headers_of(signal: Signal) -> dict[str, object]:
+    """Return the headers of a signal's delivery. A fifth argument would unmask the value."""
+    headers = {"sent_at": signal.at and signal.at.isoformat(), "is_question": signal.is_question}
+    return {name: value for name, value in headers.items() if value}
 
 
 def _delivery_key(task_id: str) -> OrderingKey:

@@ -30,7 +30,7 @@ from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sending.unique import expect_merge
 from outbox_core.tasks.sql.rows import encode_row
-from outbox_core.tasks.steps.delivering import send_signal
+from outbox_core.tasks.steps.delivering import headers_of, send_signal
 
 if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import Signal
@@ -85,7 +85,7 @@ def entity_delivery(call: NewTask, signal: Signal, delivery_id: str) -> NewTask:
         tenant_id=call.tenant_id,
         task_id=delivery_id,
         bot_id=SIGNAL_ENTITY,
-        message=plain_message(call.bot_id, signal.signal_id, signal.name, hidden),
+        message=plain_message(call.bot_id, signal.signal_id, signal.name, hidden, headers=headers_of(signal)),
         queue=StoredQueue.parse(call.queue).name,
         default_queue=call.default_queue,
         key=entity_key(unique_of(call).key),

@@ -73,15 +73,25 @@ class SignalMethods(OutboxBase):
         Returns True if the task has this signal, False if a different one with its `signal_id` came first, and None if
         that is unknown, as in a transaction. A task that signals a call which is being cancelled gets False.
         """
-        return self._signal(target_of(task_id, tenant), name, value, signal_id, tenant, session)
+        return self._signal(target_of(task_id, tenant), name, value, signal_id, tenant, session=session)
 
     def _signal(
-        self, target: str | NewTask, name: str, value: object, signal_id: Id | None, tenant: Id | None, session: object
+        self,
+        target: str | NewTask,
+        name: str,
+        value: object,
+        signal_id: Id | None,
+        tenant: Id | None,
+        *,
+        session: object = None,
+        is_question: bool = False,
     ) -> bool | None:
         runtime = self.runtime
         if is_made_by_task():
             identity = (target if isinstance(target, str) else unique_of(target).key, tenant, signal_id or value)
-            send = partial(self._signal, target, name, value, signal_id, tenant, session)
+            send = partial(
+                self._signal, target, name, value, signal_id, tenant, session=session, is_question=is_question
+            )
             call = Outgoing[bool | None](f"the signal {name!r}", lambda: identity, send, lambda had: had, session)
             return send_once(call)
         may_repeat = signal_id is not None
@@ -89,7 +99,7 @@ class SignalMethods(OutboxBase):
         require_event_id(signal_id, "signal_id")
         require_json(value, "the signal's value", runtime.limits.max_event_bytes)
         text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
-        signal = Signal(signal_id, require_name(name, "a signal's name"), text)
+        signal = Signal(signal_id, require_name(name, "a signal's name"), text, is_question=is_question)
         tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
         if is_replaying():
             return None

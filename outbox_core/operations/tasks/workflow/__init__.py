@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
-from outbox_core.operations.explain.obstacles import Fault
+from outbox_core.operations.explain.reasons import Fault
 from outbox_core.operations.tasks.detail import task_detail
 from outbox_core.operations.tasks.workflow.calls import name_repeated_calls
 from outbox_core.operations.tasks.workflow.folding import by_urgency, fold

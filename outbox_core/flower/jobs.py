@@ -1,0 +1,75 @@
+"""The operators' actions that this Flower is running, or has run recently."""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+from outbox_core.admin.dead_letters import SettleReport
+from outbox_core.common.scanning import showing_scans
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_MAX_RUNNING = 8
+_MAX_KEPT = 100
+
+
+@dataclass(slots=True)
+class ActionRun:
+    """An operator's action. `result` is its summary, `back` the page to return to, and `total` the previewed count."""
+
+    title: str
+    back: str
+    total: int
+    report: SettleReport = field(default_factory=SettleReport)
+    is_prepared: bool = False
+    """Whether its form has been accepted. Until then, it has changed nothing."""
+    is_in_doubt: bool = False
+    """Whether the database has failed during it."""
+    outcome: str = ""
+    """What it has changed before that failure."""
+    stopped: bool = False
+    scanned: str = ""
+    result: Future[str] = field(default_factory=Future)
+    began: float = field(default_factory=time.monotonic)
+
+    @property
+    def age_s(self) -> float:
+        """The time since it was submitted."""
+        return time.monotonic() - self.began
+
+    def stopping(self) -> bool:
+        """Return whether an operator stopped it or Flower is exiting."""
+        return self.stopped or not threading.main_thread().is_alive()
+
+
+class Jobs(dict[str, ActionRun]):
+    """The actions by the ids of their submissions. Only Flower's event loop uses it."""
+
+    def start(self, job_id: str, job: ActionRun, work: Callable[[], str]) -> ActionRun:
+        """Run a job in its own thread, or return the earlier one with its id. Raises InvalidInputError."""
+        earlier = self.get(job_id)
+        if earlier and (earlier.is_prepared or not earlier.result.done()):
+            return earlier
+        finished = [key for key, other in self.items() if other.result.done()]
+        if len(self) - len(finished) >= _MAX_RUNNING:
+            raise InvalidInputError(f"{_MAX_RUNNING} actions are running; wait for one, or stop it")
+        for key in finished[:-_MAX_KEPT]:
+            del self[key]
+        self[job_id] = job
+        threading.Thread(target=_run, args=(job, work), name="outbox-action").start()
+        return job
+
+
+def _run(job: ActionRun, work: Callable[[], str]) -> None:
+    try:
+        with showing_scans(partial(setattr, job, "scanned")):
+            job.result.set_result(work())
+    except Exception as error:  # noqa: BLE001 - shown on the job's page
+        job.result.set_exception(error)
