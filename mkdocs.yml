@@ -15,9 +15,8 @@ plugins:
   - search
 
 nav:
-  - Start: [index.md, tutorial.md, concepts.md, guarantees.md, comparison.md, benchmarks.md]
+  - Start: [index.md, tutorial.md, how-to/steps.md, how-to/entities.md, concepts.md, guarantees.md, comparison.md, benchmarks.md]
   - Adopt:
-      - how-to/migrate.md
       - how-to/django.md
       - how-to/fastapi.md
       - how-to/sqlalchemy.md
@@ -29,8 +28,6 @@ nav:
       - how-to/async.md
       - how-to/output.md
       - how-to/batches.md
-      - how-to/steps.md
-      - how-to/entities.md
       - how-to/workflow-rules.md
       - how-to/cancel.md
       - how-to/flow-control.md

@@ -80,3 +80,16 @@ def test_a_workflow_shows_its_questions_and_unread_signals_and_its_wait_can_be_e
     confirm(page, "1 woken.")
     documents.kit.drain_and_run_all()
     assert outbox.task("chat").task.state == "succeeded"
+
+
+def test_a_workflow_of_50_000_steps_opens_on_its_latest_ones(page, documents):
+    def code(step):
+        for number in range(49_999):
+            step.run("count", int, number)
+        step.wait_for("go")
+
+    documents.start(code)
+    page.goto("/outbox/task?id=one")
+    steps = page.get_by_label("Steps and tasks")
+    expect(steps).to_contain_text("The first 48,000 steps are not shown.")
+    expect(steps.get_by_text("count #49999")).to_be_visible()

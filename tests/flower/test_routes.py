@@ -185,6 +185,18 @@ def test_a_bulk_action_shows_progress_and_can_be_stopped(flower, fail, mongo_har
     assert mongo_harness.acme.effects.counts().keys() == {"pending", "failed"}
 
 
+def test_a_form_acts_once_also_in_another_flower_unless_it_is_changed(flower, app):
+    client, other = flower(**BASIC), flower(**BASIC)
+    form = form_of(client, "/outbox/action?do=pause&kind=tenant&tenant=acme")
+    assert "Paused." in submit(client, form)
+    app.outbox.resume_tenant("acme", by="bob", why="it is over")
+    assert "Paused." in submit(client, form)
+    assert "had already been submitted" in submit(other, form)
+    assert app.outbox.paused() == []
+    assert "Paused." in submit(client, form | {"why": "another reason"})
+    assert len(app.outbox.paused()) == 1
+
+
 def test_a_waiting_task_can_be_run_or_cancelled(flower, app):
     client = flower(**BASIC)
     app.outbox.enqueue(NewTask(tenant_id="acme", task_id="waits", bot_id="task", message="{}", due=timedelta(days=1)))

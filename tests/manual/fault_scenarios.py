@@ -91,17 +91,6 @@ def readme(code):
             assert lines == ["Please approve refund 17", "Refund 17 approved by Ann"]
 
 
-@scenario("docs/tutorial.md", "fulfil")
-def tutorial(code):
-    ledger = Path("ledger.txt")
-    run(programs_of("docs/tutorial.md")[0] + code)
-    for test in rounds():
-        with test:
-            ledger.write_text("")
-            signalled(test, shop.fulfil.delay(17), "approved", "Ann")
-            assert ledger.read_text() == "charged 17\nshipped 17, approved by Ann\n"
-
-
 @scenario("outbox_core/tasks/steps/api.py", "fulfil")
 def docstring(code):
     lines = []
@@ -168,24 +157,23 @@ class Warehouse:
 
 @scenario("docs/how-to/steps.md", "fulfil")
 def approval(code):
-    warehouse = Warehouse()
-    definition, _, call = code.rpartition("\n\n\n")
-    run_with_app(definition, **warehouse.names())
+    ledger = Path("ledger.txt")
+    run(code)
     for test in rounds():
         with test:
-            warehouse.lines.clear()
-            run(call)
-            signalled(test, shop.fulfil.AsyncResult("order-17"), "approved")
+            ledger.write_text("")
+            signalled(test, shop.fulfil.delay(17), "approved", "Ann")
             unanswered = shop.fulfil.delay(18)
             test.run_for("8d")
             assert isinstance(unanswered.result, StepTimeoutError)
-            assert warehouse.lines == ["charged 17", "shipped 17", "charged 18"]
+            assert ledger.read_text() == "charged 17\nshipped 17, approved by Ann\ncharged 18\n"
 
 
 @scenario("docs/how-to/entities.md", "subscription")
 def subscription(code):
     charges = {}
-    run_with_app(code, charge=lambda _customer_id, plan, key: charges.setdefault(key, plan))
+    run(code, __name__="billing")
+    shop.charge = lambda _customer_id, plan, key: charges.setdefault(key, plan)
     ann = shop.subscription.s("ann")
     for test in rounds():
         with test:

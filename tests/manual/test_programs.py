@@ -19,6 +19,7 @@ WITH_OWN_TESTS = {
     ("docs/how-to/sqlalchemy.md", "run_import"),
     ("examples/translation_service/jobs/tasks.py", "process_job"),
     ("docs/how-to/agent-service.md", "run_agent"),
+    ("docs/how-to/agent-service.md", "answer"),
     ("examples/agent_service/agent.py", "run_agent"),
 }
 """The examples' own tests use `with_faults`. test_whole_service.py, test_example_agent_service.py and

@@ -18,7 +18,7 @@ SQLALCHEMY = (ROOT / "docs" / "how-to" / "sqlalchemy.md").read_text("utf-8")
 EXAMPLE = ROOT / "examples" / "orders"
 ORDERS_FILES = {"orders.py", "test_orders.py", "test_shipping.py"}
 IMPORTS_FILES = {"imports.py", "test_imports.py"}
-TUTORIAL = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
+STEPS = (ROOT / "docs" / "how-to" / "steps.md").read_text("utf-8")
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def folder(tmp_path: Path, orders_folder: Path, imports_folder: Path) -> Path:
     parents = dict.fromkeys(ORDERS_FILES, orders_folder) | dict.fromkeys(IMPORTS_FILES, imports_folder)
     for name, block in re.findall(
         r"^```python\n# (\w+\.py).*?\n(.*?)^```$",
-        TUTORIAL + GUIDE + BOTS + FASTAPI + SQLALCHEMY,
+        STEPS + GUIDE + BOTS + FASTAPI + SQLALCHEMY,
         re.DOTALL | re.MULTILINE,
     ):
         with (parents.get(name, tmp_path) / name).open("a", encoding="utf-8") as file:
@@ -104,3 +104,35 @@ def test_its_tests_notice_a_task_that_is_wrong(folder: Path) -> None:
     shop.write_text(shop.read_text("utf-8").replace('wait_for("approved")', 'wait_for("paid")'), "utf-8")
     with pytest.raises(AssertionError, match="1 failed"):
         python(folder, "-m", "pytest", "-q", "-p", "no:valkey", "-p", "no:cacheprovider")
+
+
+PARALLEL_TOOLS = """
+calls = []
+
+@agent.tool_plain
+async def look_up(order_id: int) -> dict:
+    calls.append(order_id)
+    return {"total": 10}
+
+def test_parallel_tools_run_once():
+    faults = []
+    for test in OutboxTest.with_faults(app=app):
+        with test, agent.override(model=TestModel()):
+            refunds.clear()
+            calls.clear()
+            result = answer.delay("Please refund my order")
+            test.run_to_the_end()
+            assert ("refunded" in result.get(), len(refunds), len(calls)) == (True, 1, 1)
+            faults.append(test.fault)
+    assert len(faults) == 1 + 2 * 4
+"""
+
+
+@pytest.mark.long
+def test_the_agent_library_of_the_guide_survives_each_fault(tmp_path: Path) -> None:
+    guide = (ROOT / "docs" / "how-to" / "agent-service.md").read_text("utf-8")
+    files = dict(re.findall(r"^```python\n# (\w+\.py)\n(.*?)^```$", guide, re.DOTALL | re.MULTILINE))
+    files["test_assistant.py"] += PARALLEL_TOOLS
+    for name, code in files.items():
+        (tmp_path / name).write_text(code)
+    assert "2 passed" in python(tmp_path, "-m", "pytest", "-q", "-p", "no:valkey", "-W", "error")

@@ -1,4 +1,4 @@
-"""Follow docs/tutorial.md: save its files, and run its commands in order under `outbox dev`."""
+"""Follow the manual's three starts: save their files, and run their commands in order under `outbox dev`."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from pymongo import MongoClient
 from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
-BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```$", (ROOT / "docs/tutorial.md").read_text("utf-8"), re.DOTALL | re.MULTILINE)
+pytestmark = pytest.mark.long
 
 
 def comparable(output):
@@ -22,12 +22,14 @@ def comparable(output):
 
 
 class Reader:
-    """Takes the tutorial's blocks one after another, in a folder of its own."""
+    """Takes a page's blocks one after another, in a folder of its own."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, page):
         self.folder = folder
-        self.blocks = list(BLOCKS)
-        self.environment = {name: text for name, text in os.environ.items() if not name.startswith("OUTBOX_")}
+        self.blocks = re.findall(r"^```(\w+)\n(.*?)^```$", (ROOT / page).read_text("utf-8"), re.DOTALL | re.MULTILINE)
+        self.environment = {
+            name: text for name, text in os.environ.items() if not name.startswith(("OUTBOX_", "PYTEST_"))
+        }
         self.environment["PYTHONPATH"] = str(ROOT)
 
     def take(self, language):
@@ -41,7 +43,7 @@ class Reader:
             file.write(text)
 
     def run(self):
-        """Run the next commands in the second terminal, where the files that the tutorial sources are in effect."""
+        """Run the next commands in the second terminal, where the files that the page sources are in effect."""
         script = ". .venv/bin/activate\n. .outbox-dev/env\n" + self.take("sh")
         done = subprocess.run(
             ["/bin/sh", "-ec", script],
@@ -57,21 +59,25 @@ class Reader:
                 assert comparable(shown) in comparable(done.stdout)
         return done.stdout
 
-    def save_and_wait_for_reload(self):
-        log = self.folder / "dev.log"
-        before = log.read_text("utf-8").count("reloaded")
+    def wait_for(self, task_id, **fields):
+        query = {"event_id": task_id, **fields}
+        wait_until(lambda: self.database["trigger_effects"].count_documents(query), 90, str(query))
+
+    def run_the_test(self):
+        """Skip the remaining examples, which are not whole programs, and run the test with which the page ends."""
+        del self.blocks[:-2]
         self.save()
-        wait_until(lambda: log.read_text("utf-8").count("reloaded") > before, 120, "the code is reloaded")
+        assert "1 passed" in self.run()
 
 
 @pytest.fixture
-def reader(tmp_path):
-    """A reader who has installed the package, saved the first two files and started the stack."""
-    reader = Reader(tmp_path)
+def reader(tmp_path, page):
+    """A reader who has installed the package, saved the first files and started the stack."""
+    reader = Reader(tmp_path, page)
     assert "pip install" in reader.take("sh")
     (tmp_path / ".venv").symlink_to(sys.prefix)
-    reader.save()
-    reader.save()
+    while reader.blocks[0][0] == "python":
+        reader.save()
     command, *arguments = reader.take("sh").split()
     argv = [Path(sys.executable).with_name(command), *arguments, "--json", "--no-flower"]
     with (
@@ -87,12 +93,9 @@ def reader(tmp_path):
             dev.terminate()
 
 
-@pytest.mark.long
-def test_every_command_prints_what_the_tutorial_shows(reader):
-    def wait_for(task_id, **fields):
-        query = {"event_id": task_id, **fields}
-        wait_until(lambda: reader.database["trigger_effects"].count_documents(query), 90, str(query))
-
+@pytest.mark.parametrize("page", ["docs/tutorial.md"])
+def test_tasks_become_durable(reader):
+    wait_for = reader.wait_for
     reader.run()
     wait_for("receipt-17", state="done")
     listed = reader.run()
@@ -117,16 +120,20 @@ def test_every_command_prints_what_the_tutorial_shows(reader):
     reader.run()
     wait_for("receipt-19", state="done")
     assert (reader.folder / "receipt-19.txt").read_text() == "Thank you for order 19.\n"
+    reader.run_the_test()
 
-    reader.save_and_wait_for_reload()
+
+@pytest.mark.parametrize("page", ["docs/how-to/steps.md"])
+def test_a_workflow_waits_for_its_approval(reader):
     reader.run()
-    wait_for("fulfil-20", waits_for="wait_for:approved")
+    reader.wait_for("order-17", waits_for="wait_for:approved")
     assert "suspended" in reader.run()
-    wait_for("fulfil-20", state="done")
-    assert reader.run() == "charged 20\nshipped 20, approved by support\n"
+    reader.wait_for("order-17", state="done")
+    reader.run()
+    reader.run_the_test()
 
-    reader.save_and_wait_for_reload()
-    reader.run()
-    wait_until(lambda: "refunded" in (reader.folder / "ledger.txt").read_text(), 60, "the event's task has run")
-    reader.run()
-    assert reader.blocks == []
+
+@pytest.mark.parametrize("page", ["docs/how-to/entities.md"])
+def test_an_entity_replies(reader):
+    assert re.match(r"The trial ends at 2\d{3}-", reader.run())
+    reader.run_the_test()

@@ -102,13 +102,6 @@ def test_the_guide_refunds_only_if_no_retry_helps(app, failures, state, last):
         assert (result.state, ledger) == (state, ["charged 18", last])
 
 
-def test_the_test_in_the_guide_passes(app):
-    ledger = []
-    names = {"app": app, "OutboxTest": OutboxTest, "ledger": ledger, "checkout": checkout_with(app, ledger, [])}
-    exec(example("how-to/steps.md", "with_faults"), names)  # noqa: S102 - the manual's own code
-    names["test_an_order_is_charged_and_shipped_once"]()
-
-
 @pytest.fixture
 def renders_after(app):
     """Return a function that publishes (tenant, kind, video) events, and returns the resulting renders."""
@@ -209,29 +202,24 @@ self.step.run("ship", ship, order_id)
 
 @pytest.fixture
 def guide(app):
-    """The names that the guide to entities defines."""
+    """The names that the guide to entities defines, on the test's app."""
     charges = []
+    install(app, durable=["guide.*"])
     names = {"__name__": "guide", "app": Mock(task=lambda **options: app.task(shared=False, **options))}
-    names |= {"outbox": install(app, durable=["guide.*"]), "OutboxTest": OutboxTest, "charges": charges}
-    names["charge"] = lambda *args, key: key and charges.append(args)
-    for containing in ("def subscription", "def test_"):
-        exec(example("how-to/entities.md", containing), names)  # noqa: S102 - the manual's own code
-    names["app"] = app
+    names |= {"timedelta": timedelta, "charges": charges, "charge": lambda *args, key: key and charges.append(args)}
+    code = example("how-to/entities.md", "def subscription")
+    exec(code[code.index("@app.task") :], names)  # noqa: S102 - the manual's own code
     return names
-
-
-def test_the_subscription_of_the_guide_passes_its_test(guide):
-    guide["test_a_subscription_is_charged_until_it_is_cancelled"]()
-    assert len(guide["charges"]) == 2
 
 
 @pytest.mark.long
 def test_the_subscription_of_the_guide_keeps_its_dates_through_restarts(app, guide):
-    outbox, ann = guide["outbox"], guide["subscription"].s("ann")
+    outbox, ann = app.outbox, guide["subscription"].s("ann")
     with OutboxTest(app=app) as test:
-        exec(example("how-to/entities.md", "renews_at = outbox"), guide)  # noqa: S102 - as above
+        renews_at = outbox.ask(ann, "choose", "pro")
+        outbox.signal(ann, "cancel")
         dates = {outbox.ask(ann, "choose", "basic") for _ in range(250)}
         with pytest.raises(AskRefusedError, match="no such plan"):
             outbox.ask(ann, "choose", "gold")
         test.run_for("15d")
-        assert (dates, guide["charges"]) == ({guide["renews_at"]}, [("ann", "basic")])
+        assert (dates, guide["charges"]) == ({renews_at}, [("ann", "basic")])

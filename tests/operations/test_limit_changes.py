@@ -109,6 +109,16 @@ def test_a_mistaken_command_changes_nothing(app, api, cli, words, code, says):
     assert [one.state for one in app.outbox.limits()] == ["active"]
 
 
+def test_the_command_shortens_a_hold_only_with_yes(app, api, cli):
+    api.task("a", limit=Limit("api", rate_limit="1/m")).delay()
+    app.outbox.hold_limit("api", "1h", **WHO)
+    until = app.outbox.limit("api").setting.held_until
+    assert "add --yes" in cli("limits", "hold", "api", "--for", "5m", "--why", "a test", code=2)
+    assert app.outbox.limit("api").setting.held_until == until
+    cli("limits", "hold", "api", "--for", "5m", "--why", "a test", "--yes")
+    assert app.outbox.limit("api").setting.held_until < until
+
+
 def test_commands_show_a_limit_and_why_a_call_waits(app, api, kit, cli):
     limit = Limit("api", rate_limit="1/m")
     results = call(api.task("a", limit=limit), 4)

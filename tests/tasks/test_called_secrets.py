@@ -101,3 +101,18 @@ def test_a_secret_is_masked_in_values_of_any_type(serializer):
     assert list(map(str, copy.args)) == ["***", "b'***'", "***", "x" * 995 + "***"]
     assert (copy.details.url, copy.details.status_code) == ("https://example.com/?key=***", 401)
     assert copy.__notes__ == ["with ***"]
+
+
+def test_each_message_of_a_cause_is_listed_without_its_secret(app, cli):
+    @app.task(name="shop.pay", shared=False)
+    def pay(reason, token):
+        raise ValueError(f"{reason}: {token}")
+
+    with OutboxTest(app=app, bots={}) as kit:
+        for reason in ("expired", "stolen", "expired"):
+            pay.delay(reason, SECRET)
+        kit.drain_and_run_all()
+        (group,) = cli("tasks", "errors", "--json")["groups"]
+        listed = [(message["error"], message["tasks"]) for message in group["messages"]]
+        assert listed == [("ValueError: expired: ***", 2), ("ValueError: stolen: ***", 1)]
+        assert "1 task: ValueError: stolen: ***" in cli("tasks", "errors")

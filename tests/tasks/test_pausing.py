@@ -144,6 +144,20 @@ def test_an_unknown_name_is_paused_with_yes_and_lists_report_unknown_terms(cli, 
         assert "unheard" in cli("tasks", "retry", option, "unheard", *WHY)
 
 
+@pytest.mark.parametrize("first", [(), ("--for", "1h")])
+@pytest.mark.usefixtures("shop")
+def test_a_pause_is_shortened_only_with_yes(cli, app, first):
+    pause = ("tasks", "pause", "shop.charge", *WHY)
+    cli(*pause, *first)
+    (longer,) = app.outbox.paused()
+    assert "add --yes" in cli(*pause, "--for", "5m", code=2)
+    assert app.outbox.paused() == [longer]
+    assert "warning: it is already paused" in cli(*pause, "--for", "5m", "--yes")
+    (shorter,) = app.outbox.paused()
+    assert "warning" not in cli(*pause, "--for", "10m")
+    assert app.outbox.paused()[0].until > shorter.until
+
+
 def test_the_help_lists_the_commands_for_tasks_first(cli):
     before, _, after = cli("--help").partition("Commands for events:")
     listed = re.findall(r"^  ([\w-]+)  ", before.partition("Commands:")[2], re.MULTILINE)

@@ -314,3 +314,19 @@ def test_erasing_by_tag_reaches_the_signals_that_were_delivered(carts):
     carts.work()
     carts.outbox.find_tasks(tags=tags).change("erase", **OPERATOR)
     assert "a secret" not in str(list(carts.outbox.store.database["trigger_effects"].find()))
+
+
+def test_a_question_that_queues_behind_committed_signals_is_shown_as_one(timed, kit, cli):
+    carts = Carts(timed)
+    carts.outbox.pause_tasks("outbox.signal_entity", **OPERATOR)
+    carts.add_in_transaction("tea")
+    with pytest.raises(NoReplyYetError):
+        carts.outbox.ask(carts.task.s("ann"), "total", signal_id="asked")
+    carts.outbox.resume_tasks("outbox.signal_entity", **OPERATOR)
+    kit.run_for("1m")
+    (cart,) = carts.outbox.find_tasks(name=carts.task.name)
+    questions = cli("tasks", "show", cart.task_id, "--json")["detail"]["explanation"]["questions"]
+    assert [(one["name"], one["state"], one["reply"]) for one in questions] == [
+        ("total", "unread", ""),
+        ("add", "answered", "1"),
+    ]

@@ -567,3 +567,13 @@ def test_a_misused_patch_is_refused_and_stores_nothing(service, code, says):
 def test_an_eager_call_takes_the_new_path(service):
     service.release(lambda step: step.patched("new"))
     assert service.task.apply().get() is True
+
+
+@pytest.mark.parametrize(("old", "new"), [("1h", "1d"), ("1d", "1h")])
+def test_a_wait_keeps_the_timeout_with_which_it_began(timed, kit, old, new):
+    service = Service(timed)
+    service.start(lambda step: step.receive("next", ["go"], timeout=old))
+    service.release(lambda step: step.receive("next", ["go"], timeout=new))
+    service.signal("other")
+    kit.run_for("2h")
+    assert service.state == ("succeeded" if old == "1h" else "suspended")
