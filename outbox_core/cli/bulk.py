@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 import click
 
 from outbox_core.admin.dead_letters import MAX_RATE
+from outbox_core.common.redaction import redact
 from outbox_core.common.terminal import say
 from outbox_core.errors import InvalidInputError
 
@@ -54,7 +55,7 @@ def confirm(verb: str, what: str, done: str) -> None:
 def confirm_shortening(what: str, longer: str, *, yes: bool) -> None:
     """Ask before a pause or a hold replaces the `longer` one that is described, if there is one."""
     if longer:
-        say(f"warning: {longer}")
+        say(f"warning: {redact(longer)}")
         if not yes:
             confirm("shorten", what, "shortened")
 

@@ -241,7 +241,7 @@ def set_limit(*, name: str, by: str, why: str, as_json: bool, **given: str | Non
 def hold(*, name: str, duration: str, yes: bool, by: str, why: str, as_json: bool, **part: Unpack[_Part]) -> None:
     """Start no calls under a limit for a time. Running calls finish. The JSON is the same as for `set`."""
     with opened() as outbox:
-        confirm_shortening("that hold", longer_hold(outbox, outbox.limit(name, **part).setting, duration), yes=yes)
+        confirm_shortening("that hold", longer_hold(outbox, name, part, duration), yes=yes)
         outbox.hold_limit(name, duration, **part, by=by, why=why)
         _print_change(outbox.limit(name, **part), changed=True, as_json=as_json)
 

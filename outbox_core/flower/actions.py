@@ -216,7 +216,7 @@ class ActionPage(FormPage):
         longer = ""
         if verb == "hold":
             options = {"duration": self.given("duration")}
-            longer = longer_hold(self.outbox, self.outbox.limit(**target).setting, self.given("duration") or 0)
+            longer = longer_hold(self.outbox, target["name"], target, self.given("duration") or 0)
         change = partial(getattr(self.outbox, f"{verb}_limit"), **target, **options)
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:

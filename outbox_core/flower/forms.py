@@ -26,9 +26,13 @@ if TYPE_CHECKING:
 _QUICK_S = 0.5
 """An action that ends within this time leads straight to its result."""
 _POLL_S = 0.02
+_DOUBLE_CLICK_S = 1
 _UNANSWERED_S = 3
 _LATE_WRITE_S = 2
 """How long a server that has been stalled may take to apply the commands that it had received."""
+
+_RENEWED_FIELDS = frozenset({"_xsrf", "as_of", "since", "until", "total"})
+"""These change when the browser loads the same form again."""
 
 _REPEATED = "This form had already been submitted, so nothing was repeated."
 
@@ -44,8 +48,8 @@ class FormPage(Page):
         """Start the action, and show its progress. Only the job waits for the database."""
         try:
             request = operator_request(self.operator, self.given("why"), self._submission_id())
-            job = ActionRun("Your action", self.link(), self.number("total", 0))
-            job = self.background.jobs.start(request.operation, job, partial(self._perform, job, request))
+            new = ActionRun("Your action", self.link(), self.number("total", 0))
+            job = self.background.jobs.start(request.operation, new, partial(self._perform, new, request))
         except InvalidInputError as error:
             await self.render_failure(error)
             return
@@ -54,11 +58,13 @@ class FormPage(Page):
         if job.result.done() and not job.is_prepared and isinstance(refusal := job.result.exception(), DefinitiveError):
             await self.render_failure(refusal)
         else:
-            self.redirect(self.link("progress", job=request.operation), status=HTTPStatus.SEE_OTHER)
+            is_repeated = job is not new and new.began - job.began > _DOUBLE_CLICK_S
+            url = self.link("progress", job=request.operation, repeated=is_repeated and "yes")
+            self.redirect(url, status=HTTPStatus.SEE_OTHER)
 
     def _submission_id(self) -> str:
-        """It covers all fields, because a form that was corrected and sent again asks for another action."""
-        fields = sorted(item for item in self.request.arguments.items() if item[0] != "_xsrf")
+        """It covers the fields, because a form that was corrected and sent again asks for another action."""
+        fields = sorted(item for item in self.request.arguments.items() if item[0] not in _RENEWED_FIELDS)
         form_id = self.given("form_id") or secrets.token_hex(16)
         return sha256(ascii([form_id, self.operator, fields]).encode()).hexdigest()[:32]
 
@@ -117,7 +123,7 @@ class ProgressPage(Page):
         if job is None or job.result.done():
             return {"job": job, "refresh": 0}
         self.scanned = job.scanned
-        is_unanswered = job.age_s > _UNANSWERED_S and not (job.report.seen or job.scanned)
+        is_unanswered = job.seconds_without_progress() > _UNANSWERED_S
         return {"job": job, "is_in_doubt": job.is_in_doubt or is_unanswered, "refresh": 1}
 
     def post(self) -> None:

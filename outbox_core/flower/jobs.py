@@ -38,11 +38,19 @@ class ActionRun:
     scanned: str = ""
     result: Future[str] = field(default_factory=Future)
     began: float = field(default_factory=time.monotonic)
+    _progress: tuple[int, str] = (0, "")
+    _progressed_s: float = 0
 
     @property
     def age_s(self) -> float:
         """The time since it was submitted."""
         return time.monotonic() - self.began
+
+    def seconds_without_progress(self) -> float:
+        """Return the time since a call of this method has last found new progress."""
+        if (progress := (self.report.seen, self.scanned)) != self._progress:
+            self._progress, self._progressed_s = progress, self.age_s
+        return self.age_s - self._progressed_s
 
     def stopping(self) -> bool:
         """Return whether an operator stopped it or Flower is exiting."""

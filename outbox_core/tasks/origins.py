@@ -11,20 +11,29 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from functools import cache, partial, wraps
 from threading import Thread, current_thread
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.background import OutboxThread
-from outbox_core.engine.run.running import assigned
+from outbox_core.tasks.current import current_step
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-origin: ContextVar[object] = ContextVar("outbox_origin")
+
+class Origin(NamedTuple):
+    """The key of a run. An executor's job `is_job`, while a thread may go on to serve other parts of the run."""
+
+    run: object = None
+    is_job: bool = False
 
 
-def current_origin() -> object:
-    """Return the key of the run that has started the current code, or None."""
-    return origin.get(getattr(current_thread(), "outbox_origin", None))
+_NOBODY = Origin()
+origin: ContextVar[Origin] = ContextVar("outbox_origin")
+
+
+def current_origin() -> Origin:
+    """Return what has started the current code. What a step starts is the step's work, and has no origin."""
+    return _NOBODY if current_step.get() else origin.get(getattr(current_thread(), "outbox_origin", _NOBODY))
 
 
 @cache
@@ -36,14 +45,12 @@ def pass_origin_to_threads() -> None:
     @wraps(start)
     def start_with_origin(thread: Any) -> None:
         if not isinstance(thread, OutboxThread):
-            thread.outbox_origin = current_origin()
+            thread.outbox_origin = Origin(current_origin().run)
         start(thread)
 
     @wraps(submit)
     def submit_with_origin(executor: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        job = partial(_call_with, key, function) if (key := current_origin()) else function
-        with assigned(origin, None):  # The executor's threads serve any caller.
-            return submit(executor, job, *args, **kwargs)
+        return submit(executor, partial(_run_job, Origin(current_origin().run, is_job=True), function), *args, **kwargs)
 
     Thread.start = start_with_origin  # type: ignore[method-assign,assignment]
     ThreadPoolExecutor.submit = submit_with_origin  # type: ignore[method-assign]
@@ -51,12 +58,13 @@ def pass_origin_to_threads() -> None:
         gevent.Greenlet.add_spawn_callback(_pass_to_greenlet)
 
 
-def _call_with(key: object, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with assigned(origin, key):
-        return function(*args, **kwargs)
+def _run_job(job: Origin, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    origin.set(job)  # It stays until the thread's next job, so that the future's callbacks have it too.
+    return function(*args, **kwargs)
 
 
 def _pass_to_greenlet(greenlet: Any) -> None:
-    if (key := origin.get(None)) and greenlet.gr_context is None:
+    run = None if current_step.get() else origin.get(_NOBODY).run
+    if run and greenlet.gr_context is None:
         greenlet.gr_context = Context()
-        greenlet.gr_context.run(origin.set, key)
+        greenlet.gr_context.run(origin.set, Origin(run))

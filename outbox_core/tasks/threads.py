@@ -12,7 +12,7 @@ from outbox_core.engine.model.cancellation import current_check
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.errors import ConfigurationError
-from outbox_core.tasks.origins import origin, pass_origin_to_threads
+from outbox_core.tasks.origins import Origin, origin, pass_origin_to_threads
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 active_runs: dict[object, tuple[Any, Context]] = {}
-"""The task and the context of each run that is in progress in this process, by the value of its `origin`."""
+"""The task and the context of each run that is in progress in this process, by the key in its `Origin`."""
 
 
 def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
@@ -33,7 +33,7 @@ def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
     key = object()
     active_runs[key] = (task, copy_context())
     try:
-        with assigned(origin, key):
+        with assigned(origin, Origin(key)):
             return body()
     finally:
         del active_runs[key]

@@ -74,7 +74,7 @@ def test_every_action_is_submitted_twice_and_happens_once(page, documents, flowe
         page.keyboard.press("Enter")
         expect(page.get_by_role("link", name="Continue")).to_be_visible()
         expect(page.get_by_role("status")).to_have_class(re.compile("alert-success"))
-        assert urls == [page.url] * 2
+        assert len({url.partition("&repeated")[0] for url in (*urls, page.url)}) == 1
         records = list(outbox.store.database["run_audit"].find({"why": reason}))
         assert 0 < len(records) == len({(one["code"], one["subject"]) for one in records}), query
 
@@ -97,6 +97,18 @@ def test_a_double_click_runs_a_schedule_once_and_a_new_form_runs_it_again(page, 
         expect(page.get_by_role("status")).to_have_text("The task will be called now.")
         documents.kit.drain_and_run_all()
         assert len(list(outbox.find_tasks(name="docs.translate"))) == runs
+
+
+def test_a_form_that_the_back_button_shows_again_repeats_nothing(page, documents, monkeypatch):
+    monkeypatch.setattr("outbox_core.flower.forms._DOUBLE_CLICK_S", 0)
+    documents.start(lambda step: [step.wait_for("go") for _ in range(2)])
+    page.goto("/outbox/action?do=signal&id=one&signal=go")
+    confirm(page, "The signal is stored.")
+    page.go_back()
+    confirm(page, "The signal is stored.")
+    expect(page.get_by_text("This form had already been submitted")).to_be_visible()
+    documents.kit.run_for("1m")
+    assert documents.state() == "suspended"
 
 
 @pytest.mark.parametrize("first", [None, "1h"], ids=["without an end", "longer"])

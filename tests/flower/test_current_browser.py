@@ -35,6 +35,26 @@ def test_the_pages_of_a_schedule_a_limit_and_the_pauses_follow_changes(page, out
         expect(page.locator("#outbox")).to_have_attribute("data-refresh", "3")
 
 
+def test_a_refresh_keeps_a_click_and_says_when_it_is_paused(page, documents):
+    documents.translate.apply_async(["page"], task_id="one", countdown=60)
+    page.goto("/outbox/tasks")
+    page.get_by_role("searchbox").focus()
+    expect(page.get_by_text("Updates are paused")).to_be_visible()
+    page.get_by_role("link", name="docs.translate").hover()
+    page.mouse.down()
+    documents.translate.delay("another")
+    for _ in range(2):
+        page.wait_for_event("requestfinished")
+    page.mouse.up()
+    expect(page.locator("header .outbox-id")).to_have_text("one")
+
+
+def test_a_paused_call_has_not_started(page, outbox):
+    page.goto("/outbox/task?id=paused")
+    expect(page.get_by_label("Reasons")).to_contain_text("Why it has not run")
+    assert outbox.task("paused").task.started_at is None
+
+
 @pytest.mark.usefixtures("outbox")
 def test_a_waiting_call_links_to_its_limit_its_pause_and_the_holder_of_its_key(page, documents, app):
     page.goto("/outbox/task?id=limited")

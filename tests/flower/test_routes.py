@@ -185,13 +185,13 @@ def test_a_bulk_action_shows_progress_and_can_be_stopped(flower, fail, mongo_har
     assert mongo_harness.acme.effects.counts().keys() == {"pending", "failed"}
 
 
-def test_a_form_acts_once_also_in_another_flower_unless_it_is_changed(flower, app):
+def test_a_form_acts_once_also_in_another_flower_unless_it_is_changed(flower, app, monkeypatch):
+    monkeypatch.setattr("outbox_core.flower.forms._DOUBLE_CLICK_S", 0)
     client, other = flower(**BASIC), flower(**BASIC)
     form = form_of(client, "/outbox/action?do=pause&kind=tenant&tenant=acme")
     assert "Paused." in submit(client, form)
     app.outbox.resume_tenant("acme", by="bob", why="it is over")
-    assert "Paused." in submit(client, form)
-    assert "had already been submitted" in submit(other, form)
+    assert ["had already been submitted" in submit(one, form) for one in (client, other)] == [True, True]
     assert app.outbox.paused() == []
     assert "Paused." in submit(client, form | {"why": "another reason"})
     assert len(app.outbox.paused()) == 1

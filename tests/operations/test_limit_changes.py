@@ -119,6 +119,12 @@ def test_the_command_shortens_a_hold_only_with_yes(app, api, cli):
     assert app.outbox.limit("api").setting.held_until < until
 
 
+def test_the_hold_of_a_whole_limit_is_no_longer_hold_of_its_tenant(app, api, cli):
+    api.task("a", limit=Limit("api", rate_limit="1/m", per_tenant=True)).delay()
+    app.outbox.hold_limit("api", "2h", **WHO)
+    assert "warning" not in cli("limits", "hold", "api", "--tenant", "acme", "--for", "1h", "--why", "a test")
+
+
 def test_commands_show_a_limit_and_why_a_call_waits(app, api, kit, cli):
     limit = Limit("api", rate_limit="1/m")
     results = call(api.task("a", limit=limit), 4)

@@ -1,4 +1,10 @@
 document.addEventListener("click", (event) => event.target.id === "outbox-back" && history.back());
+// The Back button loads a form again, with what was typed into it. It must keep its id too.
+document.addEventListener("submit", ({ target: { form_id: field } }) => {
+  if (!field) return;
+  field.value = history.state?.formId ?? field.value;
+  history.replaceState({ formId: field.value }, "");
+});
 document.addEventListener("change", ({ target }) => {
   if (target.id !== "outbox-select") return;
   for (const box of target.form.querySelectorAll("[type=checkbox]")) box.checked = target.checked;
@@ -14,7 +20,7 @@ document.addEventListener("click", ({ target }) => {
 // Returns the tab's content at a URL, or null if Flower does not respond.
 async function fetchContent(url) {
   try {
-    const html = await (await fetch(new URL(url, location.href))).text();
+    const html = await (await fetch(new URL(url, location.href), { signal: AbortSignal.timeout(15_000) })).text();
     return new DOMParser().parseFromString(html, "text/html").getElementById("outbox");
   } catch {
     return null;
@@ -51,6 +57,8 @@ async function continueSearch() {
   const dropsOutput = (fresh) => output(content())?.scrollTop < 0 && output(content()).dataset.earlier !== output(fresh)?.dataset.earlier;
   const keyOf = (element) => element.closest("details")?.id || element.href || element.ariaLabel || element.tagName;
   const withKey = (key) => all(focusable).filter((element) => keyOf(element) === key);
+  let isPressed = false; // A click is lost if its target is replaced before the button is released.
+  for (const type of ["pointerdown", "pointerup", "pointercancel"]) addEventListener(type, () => (isPressed = type === "pointerdown"));
   const busy = () =>
     String(getSelection()) ||
     all("[type=checkbox]").some((box) => box.checked !== box.defaultChecked) ||
@@ -60,11 +68,12 @@ async function continueSearch() {
 
   while (Number(content().dataset.refresh) && !all("tr[data-next]").length) {
     await new Promise((resolve) => setTimeout(resolve, 1000 * content().dataset.refresh));
+    document.getElementById("outbox-paused").hidden = !busy();
     if (document.hidden || busy()) continue;
     const fresh = await fetchContent(location.href);
     document.getElementById("outbox-offline").hidden = Boolean(fresh);
     for (const fold of fresh?.querySelectorAll("details") ?? []) fold.open = chosenFolds.get(fold.id) ?? fold.open;
-    if (!fresh || busy() || dropsOutput(fresh) || fresh.outerHTML === content().outerHTML) continue;
+    if (!fresh || isPressed || busy() || dropsOutput(fresh) || fresh.outerHTML === content().outerHTML) continue;
     const focusKey = keyOf(document.activeElement);
     const focused = withKey(focusKey).indexOf(document.activeElement);
     const cardInView = all("section[aria-label]").findLast((card) => card.getBoundingClientRect().top < innerHeight / 2);

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.ids import Id
     from outbox_core.operations.limits.changing import LimitChanges
-    from outbox_core.operations.limits.reading import LimitSetting, LimitStatus
+    from outbox_core.operations.limits.reading import LimitStatus
 
 NO_VALUE = "none"
 """In a command or a form, this removes the rate or the concurrency of a limit."""
@@ -159,9 +159,16 @@ def parse_values(given: Mapping[str, str | None]) -> dict[str, object]:
     return values
 
 
-def longer_hold(outbox: Wiring, setting: LimitSetting, duration: Duration) -> str:
-    """Describe the active hold that a new one with this duration might shorten, or return ""."""
-    until = setting.held_until
-    if until is None or until - outbox.store.maintenance.now() <= as_duration(duration, "duration"):
+def longer_hold(outbox: Wiring, name: str, part: Mapping[str, Any], duration: Duration) -> str:
+    """Describe the hold of a limit, or of the tenant and key in `part`, that a new one might shorten, or return ""."""
+    from outbox_core.operations.limits.describing import current_controls
+    from outbox_core.operations.limits.reading import KnownLimits
+    from outbox_core.operations.limits.targets import Part
+
+    given = Part.given(part.get("tenant"), part.get("key"), part.get("key_digest"))
+    key = KnownLimits(outbox.store, outbox.runtime).find(name, given).limiter_key
+    now = outbox.store.maintenance.now()
+    hold = current_controls(outbox.store, [key], now).holds.get(key)
+    if hold is None or hold.until - now <= as_duration(duration, "duration"):
         return ""
-    return f"it is already held until {until:%Y-%m-%d %H:%M:%S} UTC, by {setting.held_by}"
+    return f"it is already held until {hold.until:%Y-%m-%d %H:%M:%S} UTC, by {hold.by}"

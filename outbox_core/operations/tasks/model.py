@@ -215,7 +215,8 @@ def _latest_run(effect: StoredEffect, state: TaskState, now: datetime) -> _Times
     if ran_to_end and (measured := effect.run_times):
         return _Times(measured.started_at, finished_at, measured.duration)
     is_waiting_match = effect.is_match and not ran_to_end and state is not TaskState.RUNNING
-    started_at = None if effect.is_reserved or is_waiting_match else effect.claimed_at
+    was_only_claimed = effect.is_reserved or (state is TaskState.PAUSED and not effect.history)
+    started_at = None if was_only_claimed or is_waiting_match else effect.claimed_at
     run_time = None
     if started_at and state is TaskState.RUNNING:
         run_time = now - started_at

@@ -21,6 +21,7 @@ from outbox_core.errors import (
 )
 from outbox_core.tasks.current import current_attempt, is_before_start
 from outbox_core.tasks.internals import wrap_inside_autoretry
+from outbox_core.tasks.origins import current_origin
 from outbox_core.tasks.output.writing import RunOutput
 from outbox_core.tasks.sql.uses import refusal_of
 from outbox_core.tasks.steps.gate import Suspension
@@ -167,7 +168,7 @@ class RunSteps:
             sent = self.sent = log.sent if log else self.sent or SentCalls()
         if not is_aside:
             return send_once(log, call) if log else sent.make(call, digest_of(call))
-        if log and log.gate.in_progress:  # The thread works for a step.
+        if log and log.gate.in_progress and not current_origin().is_job:  # The thread may work for the step.
             return call.send()
         run = self._run
         if run.call.workflow and run.call.workflow.sent:

@@ -14,7 +14,7 @@ from hashlib import sha256
 from inspect import getattr_static
 from itertools import chain, islice
 from pathlib import PurePath
-from types import FunctionType, MemberDescriptorType, MethodType
+from types import FunctionType, MemberDescriptorType, MethodType, NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
@@ -47,7 +47,7 @@ class Arguments(NamedTuple):
     content: str = ""
     """One hash of all that can be read. It may differ between correct runs, so only equality is evidence."""
     work: str = ""
-    """A hash of the function together with `content`, unless the function is a lambda or an argument cannot be read."""
+    """A hash of the function together with `content`, if that covers all that the step is called with."""
 
 
 NO_ARGUMENTS = Arguments()
@@ -130,8 +130,15 @@ def read_arguments(given: Given) -> Arguments:
     content = [_content(value, budget) for value, _depth in named.values()]
     digest = short_hash(content, _CONTENT_CHARS)
     function = _function_name(given.function)
-    work = _hash_of_name(function, _VALUE_CHARS) + digest if function and None not in content else ""
+    is_short = len(given.args) + len(given.kwargs) <= _MAX_ARGUMENTS
+    is_whole = is_short and all(_is_simple(value) for value, _depth in named.values())
+    work = _hash_of_name(function, _VALUE_CHARS) + digest if function and is_whole else ""
     return Arguments(_entries(plain), _entries(keys), digest, work)
+
+
+def _is_simple(value: Any) -> bool:
+    kind = type(value)
+    return len(value) <= _MAX_CHARS if kind is str else kind in {int, float, bool, NoneType, UUID, Decimal, date}
 
 
 def _function_name(function: Any) -> str:
@@ -139,7 +146,7 @@ def _function_name(function: Any) -> str:
     kind = type(function)
     if kind is partial:
         return _function_name(function.func)
-    if kind in {FunctionType, MethodType} and getattr(function, "__name__", "<lambda>") != "<lambda>":
+    if kind is FunctionType and "<" not in function.__qualname__:  # Not a lambda or a local function.
         return f"{function.__module__}:{function.__qualname__}"
     return function if kind is str else ""
 

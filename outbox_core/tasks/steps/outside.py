@@ -57,7 +57,7 @@ def send_once(call: Outgoing[_T]) -> _T:
 
 def _attempt_of_thread() -> CurrentAttempt | None:
     """Return the run that has started this thread or its job, unless that run has ended."""
-    run = active_runs.get(current_origin()) if active_runs else None
+    run = active_runs.get(current_origin().run) if active_runs else None
     return run[1].get(current_attempt) if run else None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
     from outbox_core.tasks.steps.sent import SentCalls
     from outbox_core.tasks.steps.table import StepTable
     from outbox_core.tasks.steps.writer import StepWriter
+
+_DIGITS = re.compile(r"\d+")
 
 
 class PathChecks:
@@ -78,9 +81,12 @@ class PathChecks:
             self._repeatable.add(key)
 
     def check_renamed(self, key: StepKey, work: str) -> None:
-        """Fail a retried run if a new step would repeat the work of the finished step that was in its place."""
+        """Fail a retried run if a new step would repeat the work of the finished step that was in its place.
+
+        Names that differ only in their numbers, as in "reserve:2", are meant for different steps.
+        """
         step = self._path.step_with_work(work)
-        if step is None or step.name == key[0] or self._path.expected or sys.exception():
+        if step is None or self._path.expected or sys.exception() or _DIGITS.split(step.name) == _DIGITS.split(key[0]):
             return
         branch = self._table.numbers.branch(with_others=False)
         if branch.is_body and not branch.has_others:

@@ -10,6 +10,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
+from celery.exceptions import SoftTimeLimitExceeded
+
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import CHUNK_CHECK, new_chunk
@@ -188,7 +190,10 @@ class StepWriter:
             size = sum(step.size for step in steps.values())
             if not is_enough_for_page(len(steps), size) or is_built_in(run.effect.name):
                 return
-            page = new_page(run.effect.effect_id, steps)
+            try:
+                page = new_page(run.effect.effect_id, steps)
+            except ValueError as error:  # Pydantic keeps only the name of an error that has interrupted it.
+                raise SoftTimeLimitExceeded if SoftTimeLimitExceeded.__name__ in str(error) else error from None
             ranges = ranges_with_page(in_document, movable, page.chunk_id)
             self.store_chunks([page], _FIRST_CHECK)
             self.patiently(partial(run.store.effects.record_page, run.claim, steps, ranges))

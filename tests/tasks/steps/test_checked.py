@@ -443,6 +443,25 @@ def test_a_retry_runs_an_added_step_that_has_the_function_or_the_arguments_of_th
     assert (service.state, service.done) == ("succeeded", [1, "audit 1", 2, "ship"])
 
 
+@pytest.mark.parametrize(
+    ("names", "values"),
+    [
+        (["reserve:0", "reserve:1"], [1, 1]),
+        (["do:a", "do:b"], ["x" * 1_000 + "a", "x" * 1_000 + "b"]),
+        (["do:a", "do:b"], [[SimpleNamespace(item=item)] for item in "ab"]),
+    ],
+    ids=["numbered", "long texts", "objects"],
+)
+def test_a_new_step_of_a_retry_is_not_taken_for_a_renamed_one(service, names, values):
+    service.flows.broken.add("ship")
+    service.start(lambda step: (step.run(names[0], audit, values[0]), service.do(step, "ship")))
+    service.flows.broken.clear()
+    service.release(lambda step: (step.run(names[1], audit, values[1]), service.do(step, "ship")))
+    with pytest.warns(OutboxWarning, match="did not reach"):
+        service.change("retry")
+    assert (service.state, len(service.done)) == ("succeeded", 3)
+
+
 def test_step_not_reached_fires_for_a_renamed_step(service):
     service.flows.broken.add("ship")
     service.start(lambda step: (service.do(step, "charge"), service.do(step, "ship")))

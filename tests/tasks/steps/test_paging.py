@@ -11,6 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 from celery import group
+from celery.exceptions import SoftTimeLimitExceeded
+from pydantic_core import PydanticSerializationError
 
 from outbox_core import StepTimeoutError
 from outbox_core.common.limits import DONE_TTL
@@ -20,7 +22,7 @@ from outbox_core.engine.workflows import steps as step_rules
 from outbox_core.engine.workflows.steps import PageRange, StepKind, StoredStep
 from outbox_core.engine.workflows.store import pages as stored_pages
 from outbox_core.operations.tasks.data import Retention
-from outbox_core.tasks.steps import arguments, table
+from outbox_core.tasks.steps import arguments, table, writer
 from tests.tasks.steps.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T12")
@@ -489,3 +491,18 @@ def test_an_abandoned_call_does_not_replace_the_result_of_a_later_one(flows, ser
     flows.work()
     service.signal("go")
     assert result(service) == "B"
+
+
+def test_a_soft_time_limit_keeps_its_class_while_a_page_is_encoded(timed, kit, monkeypatch):
+    errors = [PydanticSerializationError("Error serializing to JSON: SoftTimeLimitExceeded: SoftTimeLimitExceeded()")]
+
+    def new_page(*args, encode=writer.new_page):
+        if errors:
+            raise errors.pop()
+        return encode(*args)
+
+    monkeypatch.setattr(writer, "new_page", new_page)
+    service = Service(timed, autoretry_for=(SoftTimeLimitExceeded,))
+    service.start(lambda step: [step.run("count", int, number) for number in range(paging_rules.PAGE_STEPS + 5)])
+    kit.run_to_the_end()
+    assert (service.state, errors) == ("succeeded", [])

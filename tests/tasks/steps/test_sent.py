@@ -651,7 +651,44 @@ def in_daemon(function, *args):
     thread.join()
 
 
-@pytest.mark.parametrize("way", ["own executor", "shared executor", "daemon", "nested"])
+def in_callback(function, *args):
+    is_added = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(is_added.wait, 30).add_done_callback(lambda _: function(*args))
+        is_added.set()
+
+
+def test_a_thread_that_a_step_has_started_makes_each_of_its_calls(timed, kit, service):
+    def code(step):
+        for _ in range(3):
+            has_ended = threading.Event()
+            thread = threading.Thread(target=lambda event=has_ended: event.wait(30) and timed.value.delay("mail"))
+            step.run("start", thread.start)
+            has_ended.set()
+            if thread.ident:
+                thread.join()
+            step.sleep("pause", 1)
+
+    service.start(code)
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["mail"] * 3)
+
+
+def test_a_job_of_the_body_makes_its_call_once_during_a_step(timed, kit, service):
+    def code(step):
+        has_begun = threading.Event()
+        with ThreadPoolExecutor(1) as pool:
+            job = pool.submit(lambda: has_begun.wait(30) and timed.value.delay("mail"))
+            step.run("beside", lambda: has_begun.set() or job.result().id)
+            has_begun.set()
+        step.sleep("pause", 1)
+
+    service.start(code)
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["mail"])
+
+
+@pytest.mark.parametrize("way", ["own executor", "shared executor", "daemon", "nested", "callback"])
 def test_a_thread_makes_its_call_once_beside_other_runs(timed, kit, service, monkeypatch, way):
     monkeypatch.setitem(active_runs, object(), (timed.value, Context()))
     shared = ThreadPoolExecutor(1)
@@ -660,6 +697,7 @@ def test_a_thread_makes_its_call_once_beside_other_runs(timed, kit, service, mon
         "shared executor": lambda *call: shared.submit(*call).result(),
         "daemon": in_daemon,
         "nested": partial(in_daemon, in_thread),
+        "callback": in_callback,
     }[way]
     with shared:
         service.start(lambda step: (start(timed.value.delay, "mail"), step.sleep("pause", 1)))
