@@ -16,8 +16,9 @@ from outbox_core.common.limits import as_duration
 from outbox_core.common.terminal import Exit, say
 from outbox_core.engine.pauses.scopes import TASK_KINDS, PauseKind
 from outbox_core.errors import InvalidInputError
+from outbox_core.operations.pausing import longer_pause
 from outbox_core.operations.tasks.names import unknown_scope
-from outbox_core.operations.tasks.pausing import longer_pause, resume_command, task_scope
+from outbox_core.operations.tasks.pausing import resume_command, task_scope
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -26,9 +26,10 @@ from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
 from outbox_core.operations.explain.history import wait_text
 from outbox_core.operations.limits.api import longer_hold, parse_values
+from outbox_core.operations.pausing import longer_pause
 from outbox_core.operations.tasks.changes import TaskAction, states_for
 from outbox_core.operations.tasks.names import unknown_scope
-from outbox_core.operations.tasks.pausing import longer_pause, task_scope
+from outbox_core.operations.tasks.pausing import task_scope
 from outbox_core.operations.tasks.signals import parse_value, send_audited
 from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.states import TaskState

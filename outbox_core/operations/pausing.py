@@ -14,6 +14,7 @@ from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from datetime import timedelta
 
     from outbox_core.admin.pausing import Resumed
     from outbox_core.common.ids import Id
@@ -125,3 +126,12 @@ class PauseMethods(Wiring):
     def _database_of(self, scope: Scope) -> Store:
         """Pausing a consumer uses only the part of a store that PostgreSQL has too."""
         return cast("Store", self.lifecycle) if scope.kind is PauseKind.CONSUMER else self.store
+
+
+def longer_pause(outbox: PauseMethods, scope: Scope, duration: timedelta | None) -> str:
+    """Describe the active pause that a new one with this duration would shorten, or return ""."""
+    active = next((one for one in outbox.paused() if one.scope == scope), None) if duration else None
+    if not (duration and active) or (active.until and active.until - outbox.store.maintenance.now() <= duration):
+        return ""
+    end = f"until {active.until:%Y-%m-%d %H:%M:%S} UTC" if active.until else "without an end"
+    return f"it is already paused {end}, by {active.by}: {active.why}"

@@ -40,7 +40,7 @@ NAMED_EDGES = {
     "outbox_core/events/following/shared_thread.py",
     "outbox_core/events/launching.py",
     "outbox_core/events/matching.py",
-    "outbox_core/flower/base.py",
+    "outbox_core/flower/jobs.py",
     "outbox_core/handlers.py",
     "outbox_core/lifecycle/delivery.py",
     "outbox_core/lifecycle/following.py",
@@ -242,7 +242,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     assert port_methods(Search) == (  # Reads only.
         *("subscribed_tasks", "matches", "count_by_subscription", "recent_launches"),
         *("extent", "candidates", "tasks", "count_tasks", "tasks_with_id", "started"),
-        *("count_errors", "error_classes", "heads", "locate", "owners"),
+        *("count_errors", "last_errors", "error_classes", "heads", "locate", "owners"),
     )
     assert port_methods(EventFeed) == ("counters", "horizons", "entries", "staged")  # Reads only.
     # Celery finds a result by its task's id alone.
@@ -271,6 +271,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "due_queues",  # As above, and queue names.
         "remember_revoked",  # Celery revokes by task id, without a tenant.
         "forget_revoked",
+        "count_audited",  # A number alone. An operator's action can span tenants.
         "check_chunks",  # It removes only what no tenant's document lists.
         "revoked",
         "revoked_within",

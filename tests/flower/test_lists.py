@@ -103,7 +103,7 @@ def test_workflows_show_their_progress_and_all_includes_those_that_have_ended(cl
 def test_a_list_that_counts_very_many_members_is_not_reloaded(client, documents, monkeypatch):
     documents.start(lambda step: step.call("translate", two_of_five(documents)))
     assert 'data-refresh="3"' in loaded(client, "/outbox/workflows")
-    monkeypatch.setattr("outbox_core.flower.task_pages._MAX_LIVE_MEMBERS", 4)
+    monkeypatch.setattr("outbox_core.flower.task_pages.MAX_LIVE_MEMBERS", 4)
     assert 'data-refresh="3"' not in loaded(client, "/outbox/workflows")
 
 

@@ -31,7 +31,8 @@ UNTIL_PAID = 106 + 102
 
 def test_the_guide_shows_the_code_of_the_example():
     source = (EXAMPLE / "agent.py").read_text("utf-8")
-    parts = [part for block in programs_of("docs/how-to/agent-service.md") for part in block.split("\n\n\n")]
+    excerpts = [block for block in programs_of("docs/how-to/agent-service.md") if not block.startswith("# ")]
+    parts = [part for block in excerpts for part in block.split("\n\n\n")]
     assert parts
     assert [part for part in parts if part not in source] == []
 

@@ -3,16 +3,10 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.engine.pauses.scopes import TASK_KINDS, PauseKind, Scope, scope_of_bot
 from outbox_core.errors import InvalidInputError
-
-if TYPE_CHECKING:
-    from datetime import timedelta
-
-    from outbox_core.operations.pausing import PauseMethods
 
 
 def task_scope(name: object, queue: str | None, tenant: Id | None) -> Scope:
@@ -31,15 +25,6 @@ def task_scope(name: object, queue: str | None, tenant: Id | None) -> Scope:
     if "*" in name or "?" in name or "[" in name:
         return Scope(PauseKind.PATTERN, tenant_id, name)
     return scope_of_bot(name, tenant_id or None)
-
-
-def longer_pause(outbox: PauseMethods, scope: Scope, duration: timedelta | None) -> str:
-    """Describe the active pause that a new one with this duration would shorten, or return ""."""
-    active = next((one for one in outbox.paused() if one.scope == scope), None) if duration else None
-    if not (duration and active) or (active.until and active.until - outbox.store.maintenance.now() <= duration):
-        return ""
-    end = f"until {active.until:%Y-%m-%d %H:%M:%S} UTC" if active.until else "without an end"
-    return f"it is already paused {end}, by {active.by}: {active.why}"
 
 
 def resume_command(scope: Scope) -> str:
