@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.output.model import OutputItem, OutputPage
 
 _LONGEST_WAIT_S = 2
+_PAGE_ITEMS = 5_000
 
 
 @click.command("output")
@@ -54,7 +55,7 @@ def output(*, task_id: str, follow: bool, after: int, tenant: str | None, as_jso
         if follow:
             asyncio.run(_follow(outbox.aoutput(task_id, after=start, tenant=tenant_id), printer))
         else:
-            _print_stored(partial(outbox.output_page, task_id, tenant=tenant_id), start, printer)
+            _print_stored(partial(outbox.output_page, task_id, limit=_PAGE_ITEMS, tenant=tenant_id), start, printer)
 
 
 def _find_call(outbox: Outbox, any_id: str, tenant: str | None) -> tuple[str, str]:

@@ -6,6 +6,7 @@ import asyncio
 import time
 from concurrent.futures import Future
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from outbox_core.base import OutboxBase
@@ -108,7 +109,7 @@ class OutputMethods(OutboxBase):
             reader = _Reader(self, cursor)
             while len(items) < limit and not reader.has_ended:
                 batch = read_streams(reads, {reader.cursor: source})[reader.cursor]
-                items += reader.take(batch)
+                items += islice(reader.take(batch), limit + 1 - len(items))
                 if not batch.pages:
                     break
         return OutputPage(tuple(items[:limit]), reader.has_ended and len(items) <= limit)
