@@ -288,8 +288,8 @@ class Maintenance(EngineMaintenance, LifecycleMaintenance, Protocol):
     def forget_revoked(self, keys: Sequence[str]) -> None:
         """Withdraw stored revocations."""
 
-    def count_audited(self, by: str, why: str, since: datetime) -> int:
-        """Count the audit records of an operator's reason in all tenants, from a time on."""
+    def has_audited(self, by: str, why: str, since: datetime) -> bool:
+        """Return whether any tenant has an audit record with an operator's reason, from a time on."""
 
     def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         """Return the keys that `remember_revoked` has stored."""

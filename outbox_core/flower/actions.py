@@ -197,9 +197,8 @@ class ActionPage(FormPage):
             return "Paused." if changed else "Unchanged: it was already paused."
 
         title = f"{verb.title()} {self.scope_text(scope)}"
-        return _Action(
-            title, target, self.link("pauses"), run, paused=scope if verb == "pause" else None, longer=longer
-        )
+        paused = scope if verb == "pause" else None
+        return _Action(title, target, self.link("pauses"), run, paused=paused, longer=longer)
 
     def _change_schedule(self, verb: str) -> _Action:
         schedule = self.outbox.task_schedule(self.given("schedule"))

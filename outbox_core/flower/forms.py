@@ -98,8 +98,8 @@ class FormPage(Page):
                 maintenance = self.outbox.store.maintenance
                 maintenance.now()
                 time.sleep(_LATE_WRITE_S)
-                if count := maintenance.count_audited(request.by, request.why, began_at):
-                    rest = f" to {count:,} of {job.total:,}. Start it again for the rest" if job.total > count else ""
+                if job.report.settled or maintenance.has_audited(request.by, request.why, began_at):
+                    rest = ", at least in part. Start it again for the rest" if job.total > 1 else ""
                     return f"The audit log shows that it was applied{rest}."
                 if len(self.outbox.databases) > 1:
                     return "It has changed nothing in MongoDB, but may have been applied to a consumer in PostgreSQL."

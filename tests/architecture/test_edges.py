@@ -271,7 +271,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "due_queues",  # As above, and queue names.
         "remember_revoked",  # Celery revokes by task id, without a tenant.
         "forget_revoked",
-        "count_audited",  # A number alone. An operator's action can span tenants.
+        "has_audited",  # Only yes or no. An operator's action can span tenants.
         "check_chunks",  # It removes only what no tenant's document lists.
         "revoked",
         "revoked_within",

@@ -189,10 +189,10 @@ class MongoMaintenance:
         with translated():  # The roles of workers may not remove them. The TTL index does.
             self._database["revocations"].update_many(revocations_filter(keys), {"$set": {"at": EPOCH}})
 
-    def count_audited(self, by: str, why: str, since: datetime) -> int:
+    def has_audited(self, by: str, why: str, since: datetime) -> bool:
         query = {"tenant_id": {"$gt": ""}, "at": {"$gte": since}, "by": by, "why": why}
         with translated():
-            return self._database[AUDIT].count_documents(query, hint="by_time")
+            return self._database[AUDIT].find_one(query, {"_id": 1}, hint="by_time") is not None
 
     def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         with translated():
