@@ -49,6 +49,6 @@ def test_every_page_fits_with_long_values(page, documents):  # noqa: F811
             if "/action" in url and device == "desktop" and page.locator(".outbox-narrow button").count():
                 assert page.locator(".outbox-narrow dl").bounding_box()["height"] < size["height"] / 2, url
         waiting += page.evaluate("[...document.querySelectorAll('.outbox a')].map((one) => one.getAttribute('href'))")
-    assert problems == {}
+    assert not problems, str(problems)
     paths = {f"outbox{path.replace('/', '-')}-" for path in _ROUTES if "static" not in path}
     assert {path for path in paths if not any(kind.startswith(path) for kind in seen)} == set()

@@ -149,12 +149,13 @@ def test_a_reload_keeps_the_output_that_is_being_read_in_place(page, documents):
     page.set_viewport_size({"width": 1_200, "height": 400})
     page.goto(PAGE)
     output = page.locator(".outbox-output")
-    output.evaluate("box => (box.scrollIntoView({behavior: 'instant'}), box.focus())")
-    top = output.bounding_box()["y"]
+    box = "document.querySelector('.outbox-output')"  # A reload can replace the element that a locator has found.
+    page.evaluate(f"({box}.scrollIntoView({{behavior: 'instant'}}), {box}.focus())")
+    top = page.evaluate(f"{box}.getBoundingClientRect().y")
     resume()
     expect(output).to_contain_text("Line 1.89")
     expect(output).to_be_focused()
-    assert output.bounding_box()["y"] == pytest.approx(top, abs=2)
+    assert page.evaluate(f"{box}.getBoundingClientRect().y") == pytest.approx(top, abs=2)
     output.evaluate("box => box.scrollBy(0, -200)")
     resume()
     for _ in range(2):

@@ -128,7 +128,7 @@ def test_the_pages_answer_six_common_questions_of_operators(page):
 
 
 def open_the_example_of_a_timeout(page):
-    example = row(page, "Errors", "TimeoutError").get_by_role("link", name="did not answer")
+    example = row(page, "Errors", "TimeoutError").get_by_role("link", name="did not answer").first
     order = example.inner_text().split()[-1]  # Several orders fail at the same time.
     example.click()
     logged = re.compile(rf"charging order {order} with card_token='?\*\*\*")
