@@ -1,7 +1,7 @@
 """Every page fits a desktop and a phone, however long its names, arguments, tags and errors are."""
 
 import re
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs, urlencode, urlsplit
 
 from playwright.sync_api import expect
 
@@ -32,6 +32,8 @@ def test_every_page_fits_with_long_values(page, documents):  # noqa: F811
     waiting = ["/outbox", "/outbox/task?id=chat", "/outbox/task?id=booked", "/outbox/tasks?state=scheduled"]
     waiting += [f"/outbox/task?id={task_id}" for task_id in ("limited", "paused", "done", "one")]
     waiting += [f"/outbox/backfill?id={everything.name}&tenant={everything.tenant}&since=7d", "/outbox/progress"]
+    (delivery,) = everything.outbox.dead_letters(kind="delivery").page().letters
+    waiting.append(f"/outbox/delivery?{urlencode({'id': delivery.letter_id})}")
     seen, problems = set(), {}
     while waiting:
         url = waiting.pop(0)

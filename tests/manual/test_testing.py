@@ -101,8 +101,8 @@ def test_its_tests_pass_under_unittest(folder: Path) -> None:
 @pytest.mark.long
 def test_its_tests_notice_a_task_that_is_wrong(folder: Path) -> None:
     shop = folder / "shop.py"
-    shop.write_text(shop.read_text("utf-8").replace('wait_for("approved")', 'wait_for("paid")'), "utf-8")
-    with pytest.raises(AssertionError, match="1 failed"):
+    shop.write_text(shop.read_text("utf-8").replace('wait_for("approved"', 'wait_for("paid"'), "utf-8")
+    with pytest.raises(AssertionError, match="2 failed"):
         python(folder, "-m", "pytest", "-q", "-p", "no:valkey", "-p", "no:cacheprovider")
 
 
