@@ -277,8 +277,9 @@ class Proxy:
         _, request_id, response_to, _ = _HEADER.unpack_from(message)
         if side is Side.REPLY:
             return connection.lost.pop(response_to, None)
-        name = _command(message)
-        if not connection.is_of(OUTBOX) or name in {"", "hello", "ismaster", "isMaster"}:
+        # The members of a replica set compress what they send to each other in a format that is not read here.
+        name = _command(message) if connection.is_of(OUTBOX) else ""
+        if name in {"", "hello", "ismaster", "isMaster"}:
             return None
         self.seen[name] += 1
         for cut in self._cuts:

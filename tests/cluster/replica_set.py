@@ -40,7 +40,6 @@ _ELECTED_WITHIN = 40.0
 _HEALTHY_WITHIN = 60.0
 _STEPPED_DOWN_FOR_S = 3
 _CATCH_UP_S = 2
-_MEMBER_NOT_READY = 74
 _NOBODY_CAUGHT_UP = 262
 _STEP_DOWN_WITHIN_S = 20
 
@@ -133,17 +132,7 @@ class ReplicaSet:
     def _initiate(self) -> None:
         members = [{"_id": n, "host": member.proxy.address} for n, member in enumerate(self.members)]
         configuration = {"_id": NAME, "members": members, "settings": _SETTINGS}
-
-        def initiate() -> bool:
-            try:
-                self.members[0].client.admin.command("replSetInitiate", configuration)
-            except OperationFailure as error:
-                if error.code != _MEMBER_NOT_READY:
-                    raise
-                return False
-            return True
-
-        wait_until(initiate, _HEALTHY_WITHIN, "every member answers")
+        self.members[0].client.admin.command("replSetInitiate", configuration)
         self.await_all_healthy()
 
     @property
