@@ -145,6 +145,8 @@ class ActionPage(FormPage):
         if action.bound and "id" not in action.target and not self.filters(action.bound):
             raise InvalidInputError(f"{action.bound}: is required, so that work after the preview is left alone")
         job.title, job.back = action.title, action.back
+        if action.longer and not self.given("shorten"):
+            return lambda **_request: f"Unchanged: {action.longer}."
         return partial(action.run, job)
 
     def _action(self) -> _Action:  # noqa: PLR0911 - one return per kind of action
@@ -191,8 +193,6 @@ class ActionPage(FormPage):
             if verb == "resume":
                 changed = self.outbox.resume(scope, by=by, why=why).changed
                 return "Resumed." if changed else "Unchanged: it was not paused."
-            if longer and not self.given("shorten"):
-                return f"Unchanged: {longer}."
             changed = self.outbox.pause(scope, by=by, why=why, duration=duration)
             return "Paused." if changed else "Unchanged: it was already paused."
 
@@ -220,8 +220,6 @@ class ActionPage(FormPage):
         change = partial(getattr(self.outbox, f"{verb}_limit"), **target, **options)
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
-            if longer and not self.given("shorten"):
-                return f"Unchanged: {longer}."
             return "Unchanged." if change(by=by, why=why) is False else _LIMIT_DONE[verb]
 
         title = f"{'Change' if verb == 'set' else verb.title()} the limit {target['name']}"

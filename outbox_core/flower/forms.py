@@ -53,9 +53,10 @@ class FormPage(Page):
         except InvalidInputError as error:
             await self.render_failure(error)
             return
-        while not (job.result.done() or self.is_overdue or (job.is_prepared and job.age_s > _QUICK_S)):  # noqa: ASYNC110 - a thread ends it
+        while not (job.result.done() or self.is_overdue or (job.phase != "checking" and job.age_s > _QUICK_S)):  # noqa: ASYNC110 - a thread ends it
             await asyncio.sleep(_POLL_S)
-        if job.result.done() and not job.is_prepared and isinstance(refusal := job.result.exception(), DefinitiveError):
+        refusal = job.result.exception() if job.result.done() and job.phase == "checking" else None
+        if isinstance(refusal, DefinitiveError):
             await self.render_failure(refusal)
         else:
             is_repeated = job is not new and new.began - job.began > _DOUBLE_CLICK_S
@@ -74,13 +75,13 @@ class FormPage(Page):
         action = self._prepare(job)
         began_at = outbox.store.maintenance.now() if outbox.settings.uses_mongo else None
         is_first = began_at is None or self._claim(request.operation)
-        job.is_prepared = True
+        job.phase = "applying"
         if not is_first:
             return _REPEATED
         try:
             return action(by=request.by, why=request.why)
         except TransientError:
-            job.is_in_doubt = True
+            job.phase = "in doubt"
             job.outcome = self._outcome(job, request, began_at)
             raise
         finally:
@@ -124,7 +125,7 @@ class ProgressPage(Page):
             return {"job": job, "refresh": 0}
         self.scanned = job.scanned
         is_unanswered = job.seconds_without_progress() > _UNANSWERED_S
-        return {"job": job, "is_in_doubt": job.is_in_doubt or is_unanswered, "refresh": 1}
+        return {"job": job, "is_in_doubt": job.phase == "in doubt" or is_unanswered, "refresh": 1}
 
     def post(self) -> None:
         """Stop after the current batch."""

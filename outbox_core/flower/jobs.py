@@ -7,7 +7,7 @@ import time
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.scanning import showing_scans
@@ -28,10 +28,8 @@ class ActionRun:
     back: str
     total: int
     report: SettleReport = field(default_factory=SettleReport)
-    is_prepared: bool = False
-    """Whether its form has been accepted. Until then, it has changed nothing."""
-    is_in_doubt: bool = False
-    """Whether the database has failed during it."""
+    phase: Literal["checking", "applying", "in doubt"] = "checking"
+    """It changes nothing while its form is checked. It is in doubt once the database has failed during it."""
     outcome: str = ""
     """What it has changed before that failure."""
     stopped: bool = False
@@ -45,6 +43,11 @@ class ActionRun:
     def age_s(self) -> float:
         """The time since it was submitted."""
         return time.monotonic() - self.began
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether an action that has ended has done all that was asked."""
+        return not (self.report.failed or self.report.remains or self.result.result().startswith("Unchanged"))
 
     def seconds_without_progress(self) -> float:
         """Return the time since a call of this method has last found new progress."""
@@ -63,7 +66,7 @@ class Jobs(dict[str, ActionRun]):
     def start(self, job_id: str, job: ActionRun, work: Callable[[], str]) -> ActionRun:
         """Run a job in its own thread, or return the earlier one with its id. Raises InvalidInputError."""
         earlier = self.get(job_id)
-        if earlier and (earlier.is_prepared or not earlier.result.done()):
+        if earlier and (earlier.phase != "checking" or not earlier.result.done()):
             return earlier
         finished = [key for key, other in self.items() if other.result.done()]
         if len(self) - len(finished) >= _MAX_RUNNING:

@@ -10,6 +10,7 @@ from outbox_core.common.user_code import require_callbacks
 from outbox_core.engine.pauses.scopes import PauseKind, Scope, scope_of_bot
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
+from outbox_core.operations.explain.history import moment
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -133,5 +134,5 @@ def longer_pause(outbox: PauseMethods, scope: Scope, duration: timedelta | None)
     active = next((one for one in outbox.paused() if one.scope == scope), None) if duration else None
     if not (duration and active) or (active.until and active.until - outbox.store.maintenance.now() <= duration):
         return ""
-    end = f"until {active.until:%Y-%m-%d %H:%M:%S} UTC" if active.until else "without an end"
+    end = f"until {moment(active.until)}" if active.until else "without an end"
     return f"it is already paused {end}, by {active.by}: {active.why}"

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class Origin(NamedTuple):
-    """The key of a run. An executor's job `is_job`, while a thread may go on to serve other parts of the run."""
+    """The run that has started some code, and whether that code is an executor's job.
+
+    A job belongs to the place that submitted it. A thread may go on to work for other parts of the run.
+    """
 
     run: object = None
     is_job: bool = False

@@ -161,6 +161,7 @@ def parse_values(given: Mapping[str, str | None]) -> dict[str, object]:
 
 def longer_hold(outbox: Wiring, name: str, part: Mapping[str, Any], duration: Duration) -> str:
     """Describe the hold of a limit, or of the tenant and key in `part`, that a new one might shorten, or return ""."""
+    from outbox_core.operations.explain.history import moment
     from outbox_core.operations.limits.describing import current_controls
     from outbox_core.operations.limits.reading import KnownLimits
     from outbox_core.operations.limits.targets import Part
@@ -171,4 +172,4 @@ def longer_hold(outbox: Wiring, name: str, part: Mapping[str, Any], duration: Du
     hold = current_controls(outbox.store, [key], now).holds.get(key)
     if hold is None or hold.until - now <= as_duration(duration, "duration"):
         return ""
-    return f"it is already held until {hold.until:%Y-%m-%d %H:%M:%S} UTC, by {hold.by}"
+    return f"it is already held until {moment(hold.until)}, by {hold.by}"

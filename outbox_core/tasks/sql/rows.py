@@ -359,12 +359,12 @@ def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal | Tena
 
 
 def _signal(
-    task_id: str, signal_id: str, name: str, value: str, tenant_id: str | None, own_tenant: str, *is_question: bool
+    task_id: str, signal_id: str, name: str, value: str, tenant_id: str | None, own_tenant: str, asks: object = False
 ) -> SqlSignal:
     require_event_id(task_id, "task_id")
     require_event_id(signal_id, "signal_id")
     json.loads(value)
-    signal = Signal(signal_id, require_name(name, "a signal's name"), value, is_question=any(is_question))
+    signal = Signal(signal_id, require_name(name, "a signal's name"), value, is_question=asks is True)
     tenant_id = None if tenant_id is None else require_id(tenant_id, "tenant")
     return SqlSignal(task_id, signal, tenant_id, require_id(own_tenant, "tenant"))
 

@@ -132,14 +132,15 @@ class MisplacedArguments:
         self.retry_arguments: tuple[str, ...] = ()
         """The new value of `Workflow.retry_arguments`, if this run has asked for a retry with other arguments."""
 
-    def is_misplaced(self, key: StepKey, arguments: Arguments, stored: StoredStep | None) -> bool:
-        """Note a step. Return whether it has finished, but gets the arguments of an unfinished step or of a retry."""
-        name, _number = key
-        item = f"{arguments.content}{name}"
-        self._first_uses.setdefault(item, key)
+    def note_step(self, key: StepKey, arguments: Arguments) -> None:
+        """Note which step is the first of its name to get these arguments."""
+        self._first_uses.setdefault(f"{arguments.content}{key[0]}", key)
+
+    def is_misplaced(self, name: str, arguments: Arguments, stored: StoredStep | None) -> bool:
+        """Return whether a step has finished, but gets the arguments of an unfinished step or of a retry."""
         if stored is None or not stored.has_result:
             return False
-        unfinished = self._unfinished.get(_stored_item(item))
+        unfinished = self._unfinished.get(_stored_item(f"{arguments.content}{name}"))
         if unfinished is not None and (name, unfinished) not in self._finished:
             return True
         changed = _differences(arguments.values, stored.arguments).values()

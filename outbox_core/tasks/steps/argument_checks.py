@@ -58,14 +58,14 @@ class ArgumentChecks:
         """Compare a step's arguments with the stored ones. A new step also ends the loops before it."""
         name, _number = key
         table = self._table
+        self.misplaced.note_step(key, arguments)
         if stored is None and not table.workflow.steps and not table.workflow.set_aside:  # Nothing can have changed.
-            self.misplaced.is_misplaced(key, arguments, stored)
             return
         is_moved = stored is not None and table.path.is_before_passed(table.positions.get(key, MAX_STEPS))
         stored_values, stored_keys = (stored.arguments, stored.argument_keys) if stored else ("", "")
         changed = self.values.shifted(name, arguments.values, stored_values, is_moved=is_moved)
         changed |= self._keys.shifted(name, arguments.keys, stored_keys, is_moved=is_moved)
-        if self.misplaced.is_misplaced(key, arguments, stored):
+        if self.misplaced.is_misplaced(name, arguments, stored):
             self._fail(name)
         elif changed:
             self._look_twice(name, changed)

@@ -90,8 +90,9 @@ class MainProcessWriter:
     # In a pool process
 
     def send(self, update: Update) -> bool:
-        """Return whether the main process has stored an update. Once this has ended, that no longer tries to.
+        """Pass an update to the main process, and return whether it was stored.
 
+        When this returns or raises, the main process has finished with the update, so a later write cannot overtake it.
         A process has one connection. Its further concurrent steps are refused, and share writes among themselves.
         """
         idle = self._idle.get()
