@@ -359,7 +359,7 @@ def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal | Tena
 
 
 def _signal(
-    task_id: str, signal_id: str, name: str, value: str, tenant_id: str | None, own_tenant: str, asks: object = False
+    task_id: str, signal_id: str, name: str, value: str, tenant_id: str | None, own_tenant: str, asks: object = None
 ) -> SqlSignal:
     require_event_id(task_id, "task_id")
     require_event_id(signal_id, "signal_id")
