@@ -168,13 +168,15 @@ class OutboxTest:
         cancel: bool = False,
         cancel_unstarted: bool = False,
         use_up_retries: bool = False,
+        repeat: bool = False,
         **options: Any,  # noqa: ANN401 - as OutboxTest
     ) -> Iterator[Self]:
         """Yield a kit that runs a scenario undisturbed, and then a new kit for each fault of each step that it ran.
 
         Put the whole scenario, with its assertions, in a `with test:` block inside the loop. A step has two faults:
-        it fails once, if `autoretry_for` would retry it, and the worker is lost after the step is stored. Neither takes
-        any time or uses up a retry. An exception that leaves the block gets a note that names the fault.
+        it fails once, if `autoretry_for` would retry it, and the worker is lost after the step is stored.
+        With `repeat=True`, it is also lost before a `step.run` is stored. An exception that leaves the block gets a
+        note that names the fault.
 
         With `cancel=True`, the call is also cancelled twice at each step or wait: before it has begun, and so that it
         still finishes. `is_cancelled` tells the scenario. Raises AssertionError if an undo then fails.
@@ -188,7 +190,9 @@ class OutboxTest:
 
         if app is None:
             raise ConfigurationError("with_faults: app= must be a Celery app, because only tasks have steps")
-        for current in rounds(cancel=cancel, cancel_unstarted=cancel_unstarted, use_up_retries=use_up_retries):
+        for current in rounds(
+            cancel=cancel, cancel_unstarted=cancel_unstarted, use_up_retries=use_up_retries, repeat=repeat
+        ):
             test = cls(app=app, **options)
             test._round = current
             yield test

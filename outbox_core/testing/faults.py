@@ -45,6 +45,7 @@ class _Moment(Enum):
     BEFORE_RUN = auto()
     BEFORE_STEP = auto()
     BEFORE_FUNCTION = auto()
+    AFTER_FUNCTION = auto()
     AFTER_STORING = auto()
     AFTER_STEP = auto()
 
@@ -74,6 +75,10 @@ class _DisturbedSteps(StepLog):
             if kind not in WAITS and not step.has_result:
                 self.round.reach(_Moment.AFTER_STORING, self, step)
             self.round.reach(_Moment.AFTER_STEP, self, step)
+
+    def record_value(self, step: StoredStep, value: object) -> StoredStep:
+        self.round.reach(_Moment.AFTER_FUNCTION, self, step)
+        return super().record_value(step, value)
 
     def can_be_retried(self, step: StoredStep) -> bool:
         """Return whether the step would be retried after an error. Otherwise, even a correct task would fail."""
@@ -157,6 +162,9 @@ _KINDS = (
 )
 _EXHAUSTION = _Kind(
     "fails until no retry is left", _Moment.BEFORE_FUNCTION, _DisturbedSteps.exhaust, _DisturbedSteps.can_be_exhausted
+)
+_REPETITION = _Kind(
+    "has run, and the worker is lost before it is stored", _Moment.AFTER_FUNCTION, _DisturbedSteps.lose_worker
 )
 _UNSTARTED = _Kind("the call is cancelled before its first run", _Moment.BEFORE_RUN, _DisturbedSteps.cancel)
 _CANCELLATIONS = (
@@ -288,7 +296,7 @@ class Round:
             return True
 
 
-def rounds(*, cancel: bool, cancel_unstarted: bool, use_up_retries: bool) -> Iterator[Round]:
+def rounds(*, cancel: bool, cancel_unstarted: bool, use_up_retries: bool, repeat: bool) -> Iterator[Round]:
     """Yield an undisturbed round, and then one for each fault that was possible in it."""
     kinds = list(_KINDS)
     if cancel:
@@ -297,6 +305,8 @@ def rounds(*, cancel: bool, cancel_unstarted: bool, use_up_retries: bool) -> Ite
         kinds.append(_UNSTARTED)
     if use_up_retries:
         kinds.append(_EXHAUSTION)
+    if repeat:
+        kinds.append(_REPETITION)
     undisturbed = Round(kinds)
     yield undisturbed
     known = list(undisturbed.possible)

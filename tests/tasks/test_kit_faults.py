@@ -245,3 +245,23 @@ def test_a_fault_that_is_not_reached_is_reported(app, done):
 
     with pytest.warns(OutboxWarning, match="not reached: in task shop.order, step 'ship'"):
         scenario()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_repeat_runs_each_function_twice_with_the_same_key(app, done, is_async):
+    def pay(self):
+        return self.step.run("charge", lambda: done.append(self.step.idempotency_key))
+
+    async def pay_async(self):
+        await pay(self)
+
+    task = app.task(name="shop.pay", bind=True)(pay_async if is_async else pay)
+    charges = {}
+    for test in OutboxTest.with_faults(app=app, repeat=True):
+        with test:
+            done.clear()
+            result = task.delay()
+            test.drain_and_run_all()
+            assert (result.state, len(set(done))) == ("SUCCESS", 1)
+            charges[test.fault.rpartition("'charge' ")[2]] = len(done)
+    assert charges == {"": 1, LOST: 1, "has run, and the worker is lost before it is stored": 2}

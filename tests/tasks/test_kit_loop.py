@@ -372,3 +372,31 @@ async def test_a_test_and_its_task_share_a_beanie_client(app, test, mongo_server
         await test.run_to_the_end()
         assert result.get() is None
         assert (await Order.find_one()).status == "shipped"
+
+
+async def test_each_kit_of_with_faults_shares_beanie_with_the_apps_lifespan(app, mongo_server, database_name):
+    class Order(Document):
+        status: str
+
+    @asynccontextmanager
+    async def connect():
+        async with AsyncMongoClient(mongo_server.url) as client:
+            await init_beanie(client[database_name], document_models=[Order])
+            yield client
+
+    @app.task(bind=True)
+    async def ship(self):
+        async def update(session):
+            await Order.find_one(session=session).set({"status": "shipped"}, session=session)
+
+        await self.step.transaction("ship", update, client=self.lifespan)
+
+    statuses = []
+    for test in AsyncOutboxTest.with_faults(app=app, lifespan=connect):
+        async with test, connect():
+            await Order.delete_all()
+            await Order(status="placed").insert()
+            await ship.aapply_async()
+            await test.run_to_the_end()
+            statuses.append((await Order.find_one()).status)
+    assert statuses == ["shipped", "shipped"]
