@@ -1,10 +1,17 @@
-"""Copy the large frozen dataclasses that each step changes."""
+"""Create and copy the large frozen dataclasses that each step changes."""
 
 from __future__ import annotations
 
 from typing import TypeVar
 
 _T = TypeVar("_T")
+
+
+def created(kind: type[_T], /, **fields: object) -> _T:
+    """Like `kind(**fields)`, but leave the defaults in the class, which makes the object and its copies smaller."""
+    new = object.__new__(kind)
+    vars(new).update(fields)
+    return new
 
 
 def replaced(original: _T, **changes: object) -> _T:

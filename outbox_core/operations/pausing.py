@@ -10,7 +10,6 @@ from outbox_core.common.user_code import require_callbacks
 from outbox_core.engine.pauses.scopes import PauseKind, Scope, scope_of_bot
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
-from outbox_core.operations.explain.history import moment
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -131,6 +130,8 @@ class PauseMethods(Wiring):
 
 def longer_pause(outbox: PauseMethods, scope: Scope, duration: timedelta | None) -> str:
     """Describe the active pause that a new one with this duration would shorten, or return ""."""
+    from outbox_core.operations.explain.history import moment
+
     active = next((one for one in outbox.paused() if one.scope == scope), None) if duration else None
     if not (duration and active) or (active.until and active.until - outbox.store.maintenance.now() <= duration):
         return ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.dispatch.pacing import SearchGap
@@ -95,8 +96,9 @@ class ClosedQueues:
     def note_waiting(self, waiting: Sequence[Waiting]) -> list[Waiting]:
         """Note the queues that are closed to any of these effects, and return the effects that may start soon."""
         found = []
+        is_closed_to = cache(partial(is_closed, self._runtime))
         for one in waiting:
-            if not is_closed(self._runtime, one.queue, one.tenant_id):
+            if not is_closed_to(one.queue, one.tenant_id):
                 found.append(one)
                 continue
             self.queues.add(one.queue)

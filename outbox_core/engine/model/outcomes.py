@@ -274,7 +274,7 @@ class RunPeriod(NamedTuple):
     milliseconds: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Settlement:
     """The state transition and the values to write for one outcome.
 

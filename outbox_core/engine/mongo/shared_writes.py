@@ -18,7 +18,6 @@ from pymongo import UpdateMany
 from outbox_core.common.process import PerProcess, new_lock
 from outbox_core.engine.model.work_kind import MAX_GROUP_BYTES
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.locks import LOCK_WAIT_S, time_limit
 from outbox_core.errors import OutboxError
 
@@ -118,7 +117,7 @@ class SharedWrites:
 def write_all(documents: Collection[Any], updates: Sequence[Update]) -> bool:
     """Return whether each update has matched, and is on a majority. The time limit ends the wait for a lock."""
     # Unlike UpdateOne, this is not a retryable write, for which the server also updates the session's record.
-    writes = [UpdateMany(query, update, hint=BY_ID) for query, update in updates]
+    writes = [UpdateMany(query, update, hint="_id_") for query, update in updates]
     with suppress(OutboxError), translated(), time_limit(LOCK_WAIT_S):
         return documents.bulk_write(writes, ordered=False).matched_count == len(writes)
     return False

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import math
 import threading
-from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
+from outbox_core.common.copying import replaced
 from outbox_core.common.limits import MAX_COMMAND_ROWS, TRANSACTIONAL_MARGIN
 from outbox_core.engine.model.flow import DEFAULT_RETRIES
 from outbox_core.engine.model.hints import hint_queue
@@ -292,7 +292,7 @@ class HeldJobs:
                 report_unknown(runtime, job.effect, result.outcome, now)
         retries = job.retries or DEFAULT_RETRIES
         settled = settlement(job.effect, result.outcome, now, runtime.limits, runtime.entropy.jitter(), retries)
-        settled = replace(
+        settled = replaced(
             settled,
             failed_steps=result.failed_steps,
             path=result.path,

@@ -203,10 +203,12 @@ class ClaimedTask:
         self.is_last_attempt = job.effect.attempts + 1 >= runtime.limits.max_effect_attempts
         self.pool_limits = job.pool_limits
         """Whether the worker's pool enforces the time limits."""
+        self.now = job.now
+        """Estimates the server time."""
         self.limits = runtime.limits
         self.entropy = runtime.entropy
 
-    @property
+    @unlocked_property
     def store(self) -> TenantStore:
         """The store of the task's tenant."""
         return self._stores(self.effect.tenant_id)
@@ -241,10 +243,6 @@ class ClaimedTask:
     def announce(self, queue: str) -> None:
         """Tell this process that a task of the tenant may be due in a stored queue."""
         hint_queue(self.runtime.hints, self.effect.tenant_id, queue)
-
-    def now(self) -> datetime:
-        """Estimate the server time."""
-        return self.job.now()
 
     def postponable_until(self, *, is_renewed: bool) -> datetime:
         """Return until when the task may be postponed. That time `is_renewed` if this run has finished a step."""

@@ -12,7 +12,7 @@ from enum import Enum
 from functools import lru_cache, partial
 from hashlib import sha256
 from inspect import getattr_static
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 from pathlib import PurePath
 from types import FunctionType, MemberDescriptorType, MethodType, NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -91,7 +91,7 @@ class LoopArguments:
         if plain is not None:
             if len(ascii(plain)) > _LARGE_CHARS:
                 self._large[name] = {id(part): part for part in _parts(value)}
-            return _entries({name: plain})
+            return _entry(name, plain)
         is_same = self._previous.get(name) is value
         self._previous[name] = value
         return "" if is_same or _content(value, iter(range(_MAX_PARTS))) is None else "no hash"
@@ -107,12 +107,14 @@ def _parts(value: Any) -> Iterator[object]:
 
 @lru_cache(maxsize=8_192)
 def _entry_of_id(name: str, value: int | str) -> str:
-    return _entries({name: _plain(value, 0)})
+    return _entry(name, _plain(value, 0))
 
 
 def hash_arguments(function: object, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
     """Return a short entry for each argument, including those that the function is bound to."""
-    return _entries(_plain_values(_named(function, args, kwargs)))
+    plain = {name: _plain(value, depth) for name, (value, depth) in _named(function, args, kwargs).items()}
+    entries = [_entry(name, value) for name, value in plain.items() if value is not None]
+    return "".join(entries[:_MAX_ARGUMENTS])
 
 
 def read_arguments(given: Given) -> Arguments:
@@ -121,19 +123,30 @@ def read_arguments(given: Given) -> Arguments:
     The ISO timestamps in an argument get an entry of their own. They then tell the items of a loop apart only if they
     differ between the items.
     """
-    named = _named(*given)
-    plain = _plain_values(named)
-    others = {name: value for name, (value, _depth) in named.items() if name not in plain}
-    keys = {name: key for name, value in others.items() if (key := _primary_key(value)) is not None}
-    plain = dict(chain.from_iterable(_with_times_apart(name, value) for name, value in plain.items()))
+    values: list[str] = []
+    keys = ""
+    content = []
     budget = iter(range(_MAX_PARTS))
-    content = [_content(value, budget) for value, _depth in named.values()]
+    is_whole = len(given.args) + len(given.kwargs) <= _MAX_ARGUMENTS
+    for name, (value, depth) in _named(*given).items():
+        entry = _entry_with_times_apart(name, value, depth) if len(values) < _MAX_ARGUMENTS else ""
+        if entry:
+            values.append(entry)
+        elif (key := _primary_key(value)) is not None:
+            keys += _entry(name, key)
+        content.append(_content(value, budget))
+        is_whole = is_whole and _is_simple(value)
     digest = short_hash(content, _CONTENT_CHARS)
-    function = _function_name(given.function)
-    is_short = len(given.args) + len(given.kwargs) <= _MAX_ARGUMENTS
-    is_whole = is_short and all(_is_simple(value) for value, _depth in named.values())
-    work = _hash_of_name(function, _VALUE_CHARS) + digest if function and is_whole else ""
-    return Arguments(_entries(plain), _entries(keys), digest, work)
+    function = _function_name(given.function) if is_whole else ""
+    work = _hash_of_name(function, _VALUE_CHARS) + digest if function else ""
+    return Arguments("".join(values), keys, digest, work)
+
+
+def _entry_with_times_apart(name: str, value: object, depth: int) -> str:
+    if type(value) is int:
+        return _entry_of_id(name, value)
+    plain = _plain(value, depth)
+    return "" if plain is None else "".join(starmap(_entry, _with_times_apart(name, plain)))
 
 
 def _is_simple(value: Any) -> bool:
@@ -168,11 +181,6 @@ def _named(function: object, args: Sequence[object], kwargs: Mapping[str, object
     return named
 
 
-def _plain_values(named: Mapping[str, tuple[object, int]]) -> dict[str, object]:
-    plain = ((name, _plain(value, depth)) for name, (value, depth) in named.items())
-    return dict(islice(((name, value) for name, value in plain if value is not None), _MAX_ARGUMENTS))
-
-
 def _with_times_apart(name: str, plain: object) -> list[tuple[str, object]]:
     """The entries have new names, so that they are not compared with a hash of the whole argument."""
     text = ascii(plain)
@@ -180,8 +188,8 @@ def _with_times_apart(name: str, plain: object) -> list[tuple[str, object]]:
     return [(f"times {name}", times), (f"rest {name}", _TIMESTAMP.sub("", text))] if times else [(name, plain)]
 
 
-def _entries(values: Mapping[str, object]) -> str:
-    return "".join(_hash_of_name(name, _NAME_CHARS) + short_hash(value, _VALUE_CHARS) for name, value in values.items())
+def _entry(name: str, plain: object) -> str:
+    return _hash_of_name(name, _NAME_CHARS) + short_hash(plain, _VALUE_CHARS)
 
 
 def by_name(hashes: str) -> dict[str, str]:

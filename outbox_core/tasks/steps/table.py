@@ -7,7 +7,7 @@ import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.copying import replaced
+from outbox_core.common.copying import created, replaced
 from outbox_core.engine.workflows.steps import (
     MAX_ENTRIES,
     MAX_RESULT_BYTES,
@@ -107,7 +107,8 @@ class StepTable:
                     "`except` blocks; continue with self.replace after them"
                 )
             now = self._now()
-            return StoredStep(
+            return created(
+                StoredStep,
                 name=key[0],
                 number=key[1],
                 kind=kind,

@@ -147,6 +147,8 @@ class StepWriter:
 
         Parallel steps can finish faster than they are moved, so those that are about to move do not count.
         """
+        if self._table.size + step.size <= MAX_STEP_BYTES:
+            return
         with self._gate.lock:
             others = self._table.in_document
             if len(self._gate.in_progress) > 1 and others:

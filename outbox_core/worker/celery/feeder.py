@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 import math
 import socket
+import threading
 import time
 from collections import deque
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
-from celery.concurrency import prefork, solo
+from celery.concurrency import prefork, solo, thread
 from celery.worker import state
 
 from outbox_core.common.background import log_in_background
@@ -61,6 +62,7 @@ class PoolFeeder:
 
     The prefork pool may be called only from the thread of the worker's event loop, so other threads queue their work
     and wake that loop through a socket. A worker without an event loop, such as gevent's, gets a thread for this.
+    In the threads pool, a thread whose run has ended submits the next one, because waking the loop costs more.
     """
 
     dispatcher: Dispatcher
@@ -87,6 +89,8 @@ class PoolFeeder:
         self.has_processes = isinstance(pool, prefork.TaskPool)
         self.has_limits = can_end_runs(type(pool))
         self.is_solo = isinstance(pool, solo.TaskPool)
+        self._has_threads = isinstance(pool, thread.TaskPool)
+        self._feeding = threading.RLock() if self._has_threads else nullcontext()
         self._prefetches = not consumer.app.conf.get("worker_disable_prefetch")
         self._polls_to_skip = 0
         self._next_poll_at = 0.0
@@ -379,17 +383,21 @@ class PoolFeeder:
 
     def _feed(self) -> None:
         self._turn += 1
-        if self._check_unwanted:
-            self._withdraw_unwanted()
-        while self._terminated:
-            self._call_terminate(self._terminated.popleft())
-        if self._check_due:
-            self._check_due = False
-            self._check.run(list(self._requests))
-        while self._resubmit:
-            request = self._resubmit.popleft()
-            if not request.submitted and not request.ended:  # Each lost connection queues a waiting request again.
-                self._execute(request)
+        with self._feeding:
+            if self._check_unwanted:
+                self._withdraw_unwanted()
+            while self._terminated:
+                self._call_terminate(self._terminated.popleft())
+            if self._check_due:
+                self._check_due = False
+                self._check.run(list(self._requests))
+            while self._resubmit:
+                request = self._resubmit.popleft()
+                if not request.submitted and not request.ended:  # Each lost connection queues a waiting request again.
+                    self._execute(request)
+            self._fill_pool()
+
+    def _fill_pool(self) -> None:
         while self._queued and len(self._requests) < self.share():
             self._hand_over(self._queued.popleft())
             if self.is_solo:  # It has run, and the worker must now look at its broker and timers.
@@ -448,9 +456,14 @@ class PoolFeeder:
         self._requests.pop(request, None)
         if not self._prefetches:
             self._allow_broker_poll()
-        if self._queued and feed and self._is_async_prefork and not self._polls_to_skip:
+        if not self._queued:
+            return
+        if feed and self._is_async_prefork and not self._polls_to_skip:
             self._feed()
-        elif self._queued:
+        elif feed and self._has_threads and self._prefetches:
+            with self._feeding:
+                self._fill_pool()
+        else:
             self._wake()
 
     def _allow_broker_poll(self) -> None:
