@@ -175,8 +175,8 @@ class OutboxTest:
 
         Put the whole scenario, with its assertions, in a `with test:` block inside the loop. A step has two faults:
         it fails once, if `autoretry_for` would retry it, and the worker is lost after the step is stored.
-        With `repeat=True`, it is also lost before a `step.run` is stored. An exception that leaves the block gets a
-        note that names the fault.
+        With `repeat=True`, it is also lost before a `step.run` is stored. An exception gets a note that names the
+        fault.
 
         With `cancel=True`, the call is also cancelled twice at each step or wait: before it has begun, and so that it
         still finishes. `is_cancelled` tells the scenario. Raises AssertionError if an undo then fails.
