@@ -252,6 +252,7 @@ TARGETS = (
     Target("SQL commit to start vs MongoDB call to start", None, 2, _figure("sql-start", "ratio", "median")),
     Target("relaying 100,000 calls vs running them, 2 processes", 1, None, _figure("sql-backlog", "outbox", "ratio")),
     Target("relay's peak memory, 100,000 calls vs 10,000", None, 1.2, _figure("sql-backlog", "memory")),
+    Target("worker memory after 200,000 calls vs 50,000", None, 1.05, _figure("memory-plateau", "growth")),
     Target("worker memory, 100,000 future ETAs vs none", None, 1.02, _figure("task-etas", "durable")),
     Target("jobs repeated after kill -9 of 2 processes, worst round", None, 4, _figure("repeats", "repeated", "most")),
     Target("limit of 50/s: share used", 0.9, None, _figure("flow", "used", "median")),
