@@ -499,8 +499,8 @@ class Search(Protocol):
     def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
         """Return the largest groups of the failed and retrying tasks that match. Patterns are not applied."""
 
-    def last_errors(self, scan: TaskScan, limit: int) -> Sequence[tuple[str, str]]:
-        """Return the effect ids and the unmasked errors of the latest matches, up to `limit` of each kind."""
+    def last_errors(self, effect_ids: Sequence[str]) -> Sequence[tuple[str, str]]:
+        """Return the id and the unmasked error of each of these effects that has one, in their order."""
 
     def error_classes(self, scan: TaskScan) -> Sequence[str]:
         """Return the exception classes of the matching tasks that have failed, or that wait after an error."""

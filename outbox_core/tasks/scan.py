@@ -178,7 +178,7 @@ class ScanExtent(NamedTuple):
 
 
 class ErrorCount(NamedTuple):
-    """The failed, or else the retrying, tasks with one name, error class and place. `example` is an effect id."""
+    """The failed, or else the retrying, tasks with one name, error class and place."""
 
     name: str
     error: str
@@ -187,7 +187,8 @@ class ErrorCount(NamedTuple):
     tasks: int
     first_at: datetime
     last_at: datetime
-    example: str
+    latest: list[str]
+    """The effect ids of up to 1,000 of them, latest first."""
 
 
 class CountsBySubscription(NamedTuple):

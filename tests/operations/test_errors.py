@@ -65,18 +65,19 @@ def test_an_invalid_error_filter_is_refused(outbox, terms):
         outbox.find_tasks(**terms)
 
 
-def test_grouping_reads_only_index_keys_and_a_rare_error_only_its_own(mongo_harness):
+def test_grouping_reads_only_the_latest_messages_and_a_rare_error_only_its_own(mongo_harness):
     now = mongo_harness.now()
     rows = [
-        row(now, n, state="failed", error_class="OSError" if n else "KeyError", error_at="a.py:1") for n in range(300)
+        row(now, n, state="failed", error_class="OSError" if n else "KeyError", error_at="a.py:1") for n in range(1500)
     ]
     mongo_harness.database["trigger_effects"].insert_many([*rows, row(now, "flow", steps={})])
     found = outbox_on(mongo_harness)
-    for read in (found.find_tasks().errors, found.find_tasks(error="KeyError").page, found.find_workflows):
+    reads = {found.find_tasks().errors: 1_000, found.find_tasks(error="KeyError").page: 0, found.find_workflows: 0}
+    for read, messages in reads.items():
         commands = []
         with profiled(mongo_harness.database, commands):
             read()
-        assert 0 < sum(command.get("docsExamined", 0) for command in commands) < 10
+        assert 0 < sum(command.get("docsExamined", 0) for command in commands) - messages < 10
 
 
 def test_a_search_matches_a_name_and_value_exactly_and_finds_ids(outbox, put):
@@ -134,6 +135,24 @@ def test_groups_and_lists_of_workflows_read_no_more_than_they_need(mongo_harness
         assert found.find_tasks(queue="").errors().groups[0].failed == 3_000
     with profiled(mongo_harness.database, listing):
         assert found.find_workflows(limit=5).workflows
-    assert sum(one.get("keysExamined", 0) for one in grouping) < 3_050
-    assert sum(one.get("docsExamined", 0) for one in grouping) < 50
+    messages = [one for one in grouping if one.get("command", {}).get("projection") == {"last_error": 1}]
+    counting = [one for one in grouping if one not in messages]
+    assert sum(one.get("docsExamined", 0) for one in messages) <= 1_000
+    assert sum(one.get("keysExamined", 0) for one in counting) < 3_050
+    assert sum(one.get("docsExamined", 0) for one in counting) < 50
     assert max(one.get("keysExamined", 0) for one in listing) < 1_050
+
+
+def test_the_messages_of_many_causes_with_one_class_are_read_in_one_pass(mongo_harness):
+    now = mongo_harness.now()
+    failed = {"state": "failed", "error_class": "OSError"}
+    rows = [row(now, n, **failed, error_at=f"a.py:{n % 30}", last_error=f"OSError: {n // 150}") for n in range(300)]
+    mongo_harness.database["trigger_effects"].insert_many(rows)
+    find_errors = outbox_on(mongo_harness).find_tasks().errors
+    commands = []
+    with profiled(mongo_harness.database, commands):
+        groups = find_errors().groups
+    assert [sorted((one.error, one.tasks) for one in group.messages) for group in groups] == [
+        [("OSError: 0", 5), ("OSError: 1", 5)]
+    ] * 30
+    assert sum(one.get("keysExamined", 0) for one in commands) < 5 * len(rows)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.workers import only_default_queue
@@ -40,7 +40,7 @@ class ErrorGroup:
     """The tasks with one `name` whose latest run raised the class `error` at the place `error_at`.
 
     `first_at` and `last_at` are the earliest and the latest of those failures. `example` is None if it has expired.
-    `messages` has up to five different errors of the latest 1,000 tasks.
+    `messages` has up to five different errors of 1,000 recent tasks.
     """
 
     name: str
@@ -80,9 +80,9 @@ def error_groups(store: Store, scan: TaskScan, limit: int) -> ErrorGroups:
         by_cause[count.name, count.error, count.error_at].append(count)
     causes = sorted(by_cause, key=lambda cause: (-sum(count.tasks for count in by_cause[cause]), cause))[:limit]
     examples = {
-        cause: max(by_cause[cause], key=lambda count: (count.failed, count.last_at)).example for cause in causes
+        cause: max(by_cause[cause], key=lambda count: (count.failed, count.last_at)).latest[0] for cause in causes
     }
-    messages = {cause: _different_messages(store, scan, *cause) for cause in causes}
+    messages = {cause: _different_messages(store, by_cause[cause]) for cause in causes}
     shown = {*examples.values(), *(effect_id for counts in messages.values() for effect_id in counts)}
     rows = [row.with_subscribed(scan.subscribed) for row in rows_by_id(store, shown)]
     default_queue = only_default_queue(store.workers) if rows else ""
@@ -96,14 +96,14 @@ def error_groups(store: Store, scan: TaskScan, limit: int) -> ErrorGroups:
     return ErrorGroups(groups, len(by_cause) - len(groups), scan.now)
 
 
-def _different_messages(store: Store, scan: TaskScan, name: str, error: str, error_at: str) -> dict[str, int]:
+def _different_messages(store: Store, counts: Sequence[ErrorCount]) -> dict[str, int]:
     """Return the number of tasks with each of the messages to show, by the effect id of the latest one.
 
     Messages that differ only in ids or numbers come last, so that they cannot hide one with other words.
     """
     by_message: dict[str, list[str]] = defaultdict(list)
-    of_cause = replace(scan, name=name, error=error, error_at=error_at)
-    for effect_id, message in store.search.last_errors(of_cause, _READ_MESSAGES):
+    latest = [one for count in sorted(counts, key=lambda count: count.last_at, reverse=True) for one in count.latest]
+    for effect_id, message in store.search.last_errors(latest[:_READ_MESSAGES]):
         by_message[message].append(effect_id)
     wordings: Counter[str] = Counter()
     ranks = {}

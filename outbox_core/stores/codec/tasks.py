@@ -35,6 +35,7 @@ _WORKFLOW_FIELDS = ("related", "members", "steps")
 _NOT_SUSPENDED = {"waits_for": {"$not": {"$gt": ""}}}
 _NOT_HELD = {f"{OPEN_WAIT}.held_at": {"$exists": False}}
 _RETRIED = [{"attempts": {"$gt": 0}}, {"retries": {"$gt": 0}}]
+_LATEST_ERRORS = 1_000
 
 
 def time_field(scan: TaskScan) -> str:
@@ -155,7 +156,7 @@ def error_stages(scan: TaskScan) -> list[dict[str, Any]]:
         "tasks": {"$sum": 1},
         "first_at": {"$min": "$updated_at"},
         "last_at": {"$max": "$updated_at"},
-        "example": {"$last": "$_id"},
+        "latest": {"$topN": {"n": _LATEST_ERRORS, "sortBy": {"updated_at": -1}, "output": "$_id"}},
     }
     wanted: dict[str, Any] = {"_id.counts": True}
     if scan.queues:

@@ -18,7 +18,7 @@ from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.documents import ids_of, raw, readable
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
-from outbox_core.engine.mongo.indexes import COUNT_S, STATE_INDEX
+from outbox_core.engine.mongo.indexes import BY_ID, COUNT_S, STATE_INDEX
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
 from outbox_core.stores.codec.tasks import (
@@ -151,14 +151,12 @@ class MongoSearch:
             _error_count(one) for part in scan.parts() for one in self._by_error(part, *error_stages(part), *largest)
         ]
 
-    def last_errors(self, scan: TaskScan, limit: int) -> Sequence[tuple[str, str]]:
-        def read(part: TaskScan) -> list[Mapping[str, Any]]:
-            effects = raw(self._database[EFFECTS])
-            found = effects.find(scan_filter(part), {"last_error": 1}, sort=scan_order(part), hint=scan_index(part))
-            return list(map(readable, found.limit(limit).batch_size(limit)))
-
-        rows = (row for part in scan.parts() for row in _with_best_index(part, read))
-        return [(stored_text(row, "_id"), stored_text(row, "last_error")) for row in rows]
+    def last_errors(self, effect_ids: Sequence[str]) -> Sequence[tuple[str, str]]:
+        with translated():
+            query = {"_id": {"$in": list(effect_ids)}}
+            found = raw(self._database[EFFECTS]).find(query, {"last_error": 1}, hint=BY_ID, batch_size=len(effect_ids))
+            errors = {stored_text(row, "_id"): stored_text(row, "last_error") for row in map(readable, found)}
+        return [(effect_id, errors[effect_id]) for effect_id in effect_ids if errors.get(effect_id)]
 
     def error_classes(self, scan: TaskScan) -> Sequence[str]:
         group = {"$group": {"_id": "$error_class"}}
@@ -239,5 +237,5 @@ def _error_count(group: Mapping[str, Any]) -> ErrorCount:
         tasks=group["tasks"],
         first_at=group["first_at"],
         last_at=group["last_at"],
-        example=str(group["example"]),
+        latest=list(map(str, group["latest"])),
     )
