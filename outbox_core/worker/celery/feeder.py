@@ -8,7 +8,7 @@ import socket
 import threading
 import time
 from collections import deque
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from celery.concurrency import prefork, solo, thread
@@ -62,7 +62,7 @@ class PoolFeeder:
 
     The prefork pool may be called only from the thread of the worker's event loop, so other threads queue their work
     and wake that loop through a socket. A worker without an event loop, such as gevent's, gets a thread for this.
-    In the threads pool, a thread whose run has ended submits the next one, because waking the loop costs more.
+    In the threads pool, a thread whose run has ended can submit the next one, because waking the loop costs more.
     """
 
     dispatcher: Dispatcher
@@ -90,7 +90,7 @@ class PoolFeeder:
         self.has_limits = can_end_runs(type(pool))
         self.is_solo = isinstance(pool, solo.TaskPool)
         self._has_threads = isinstance(pool, thread.TaskPool)
-        self._feeding = threading.RLock() if self._has_threads else nullcontext()
+        self._feeding = threading.RLock()
         self._prefetches = not consumer.app.conf.get("worker_disable_prefetch")
         self._polls_to_skip = 0
         self._next_poll_at = 0.0
@@ -395,14 +395,28 @@ class PoolFeeder:
                 request = self._resubmit.popleft()
                 if not request.submitted and not request.ended:  # Each lost connection queues a waiting request again.
                     self._execute(request)
-            self._fill_pool()
+            while self._has_room():
+                self._hand_over(self._queued.popleft())
+                if self.is_solo:  # It has run, and the worker must now look at its broker and timers.
+                    self._wake()
+                    return
 
-    def _fill_pool(self) -> None:
-        while self._queued and len(self._requests) < self.share():
-            self._hand_over(self._queued.popleft())
-            if self.is_solo:  # It has run, and the worker must now look at its broker and timers.
-                self._wake()
-                return
+    def _has_room(self) -> bool:
+        return bool(self._queued) and len(self._requests) < self.share()
+
+    def _feed_from_pool(self) -> bool:
+        """Submit work from a pool's thread, and return whether the event loop has nothing left to submit.
+
+        The application's hooks must run in the event loop, where they share no thread's state with a task.
+        """
+        if not self._feeding.acquire(blocking=False):
+            return False
+        try:
+            if self._has_room() and not self._receiver.has_hooks(self._queued[0]):
+                self._hand_over(self._queued.popleft())
+        finally:
+            self._feeding.release()
+        return not self._has_room()
 
     def _withdraw_unwanted(self) -> None:
         """End the requests that were released, cancelled or terminated before a process got them."""
@@ -460,10 +474,7 @@ class PoolFeeder:
             return
         if feed and self._is_async_prefork and not self._polls_to_skip:
             self._feed()
-        elif feed and self._has_threads and self._prefetches:
-            with self._feeding:
-                self._fill_pool()
-        else:
+        elif not (feed and self._has_threads and self._prefetches and self._feed_from_pool()):
             self._wake()
 
     def _allow_broker_poll(self) -> None:

@@ -15,7 +15,7 @@ from kombu.utils.uuid import uuid
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.effect import PROJECTION
-from outbox_core.engine.model.job import Result
+from outbox_core.engine.model.job import Job, Result
 from outbox_core.engine.model.outcomes import Crashed, Dropped, DropReason
 from outbox_core.engine.run.running import acting_for, failure_from_exception
 from outbox_core.errors import BotOverstayedError
@@ -29,7 +29,6 @@ from outbox_core.worker.celery.request import CallRequest, EffectRequest, KeysRe
 from outbox_core.worker.celery.scope import handler_task
 
 if TYPE_CHECKING:
-    from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.run.pool import PoolCall
     from outbox_core.outbox import Outbox
@@ -48,6 +47,13 @@ class Receiver:
         self._outbox = outbox
         self._tasks = tasks
         self._started = time.monotonic()
+
+    def has_hooks(self, work: object) -> bool:
+        """Return whether receiving some work may call a receiver of a signal, or a custom request class."""
+        if signals.task_received.receivers or signals.task_revoked.receivers:
+            return True
+        task = self._tasks.app.tasks.get(work.effect.name) if isinstance(work, Job) else None
+        return task is not None and request_class(task.Request) is not EffectRequest
 
     def receive_call(self, call: PoolCall) -> CallRequest:
         """Return the request for a drain or a poll."""
