@@ -28,7 +28,7 @@ def test_each_role_does_its_job_and_is_refused_the_rest(site, urls):
     worker = site.worker(app=HOSTED, OUTBOX_EVENT_RETENTION="5s", OUTBOX_LIFECYCLE_RETENTION="1s")
     site.beat(app=HOSTED)
     site.run("outbox", "consumers", "register", "--tenant=acme", "cache", "--start=beginning")
-    site.run("outbox", "pause", "bot", "in-turn", "--why=test", "--by=me")
+    site.run("outbox", "pause", "bot", "in-turn", "--yes", "--why=test", "--by=me")
 
     outbox, tally = site.application(urls["application"])
     outbox.subscribe("acme", "s", "in-turn", types=["thing"])

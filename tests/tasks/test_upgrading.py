@@ -55,7 +55,7 @@ def test_a_worker_is_ready_and_runs_tasks_before_it_has_built_the_remaining_inde
         wait_until(lambda: CliRunner().invoke(commands, "probe ready", env=health).exit_code == 0, 20, "readiness")
         wait_until(lambda: "waiting for an open transaction" in worker.log.read_text(), 20, "the worker's report")
         later = ["matches", "events", "following", "deliveries", "named", "history", "deadlines"]
-        later += ["keys", "tags", "output", "names", "progress", "key_turns"]
+        later += ["keys", "tags", "output", "names", "progress", "key_turns", "entities"]
         assert outbox.pending_schema() == ["causes", *LATEST, *later]
         session.abort_transaction()
     wait_until(lambda: shop.database.schema_versions.count_documents({"name": {"$exists": True}}) == len(STEPS), 30)

@@ -147,6 +147,7 @@ def test_rabbitmq_with_quorum_queues_and_rpc_results(deploy):
     found_by_tick = shop.add.delay(1, 2)
     worker, beat = shop.worker(), shop.beat()
     assert found_by_tick.get(30) == 3
+    wait_until(lambda: "Sending due task" in beat.log.read_text(), 60)  # Celery's beat can fail if stopped sooner.
     beat.stop()
     assert (shop.add.s(1, 1) | shop.flaky.s()).delay().get(30) == [0, 1]
     assert "Traceback" not in worker.log.read_text() + beat.log.read_text()
