@@ -83,6 +83,7 @@ NOT_STRUCK = {
     "consumers.lags": FOR_PEOPLE,
     "consumers.oldest_unacknowledged": FOR_PEOPLE,
     "audit.rows": FOR_PEOPLE,
+    "maintenance.has_audited": FOR_PEOPLE,
     "maintenance.pending_schema": FOR_PEOPLE,
 }
 """The reading calls that no play makes, and why that is right."""

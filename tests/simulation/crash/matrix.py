@@ -157,6 +157,7 @@ READS = frozenset(
         "maintenance.tenants",
         "maintenance.dead_tenants",
         "maintenance.audit_tenants",
+        "maintenance.has_audited",
         "maintenance.lifecycle_tenants",
         "maintenance.now",
         "maintenance.cache_bytes",

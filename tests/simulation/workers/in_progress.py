@@ -130,9 +130,10 @@ class WorkflowSite(LimitedSite):
         return self.simulation.storage.tables[EFFECTS].get(task_key(workflow.tenant, task_id), {})
 
     def state(self, workflow):
-        """Return the state of a call's document, or "undoing" until its undos have ended."""
+        """Return the state of a call's document, or "undoing" until its undos and its called tasks have ended."""
         document = self._document(workflow, workflow.task_id)
-        undo = self._document(workflow, document["undone_by"]) if document.get("undone_by") else {}
+        undo_id = document.get("undone_by") or document.get("kept_by")
+        undo = self._document(workflow, undo_id) if undo_id else {}
         return "undoing" if undo.get("state") in {"pending", "claimed"} else document.get("state")
 
     def offer(self, _collection, _change):
