@@ -296,7 +296,7 @@ class Round:
             return True
 
 
-def rounds(*, cancel: bool, cancel_unstarted: bool, use_up_retries: bool, repeat: bool) -> Iterator[Round]:
+def rounds(*, cancel: bool, cancel_unstarted: bool, use_up_retries: bool, repeat: bool = False) -> Iterator[Round]:
     """Yield an undisturbed round, and then one for each fault that was possible in it."""
     kinds = list(_KINDS)
     if cancel:
