@@ -10,8 +10,8 @@ from zipfile import ZipFile
 from benchmarks.contestant import Unavailable
 
 ROOT = Path(__file__).parents[1]
-LAST_RELEASE = "1bd85770"
-LAST_VERSION = "0.7.0"
+LAST_RELEASE = "ba860fea"
+LAST_VERSION = "0.8.0"
 
 
 def export(revision: str, cache: Path) -> Path:

@@ -33,6 +33,8 @@ _ONLY_OF_CALLS = frozenset({TaskState.SUCCEEDED, TaskState.RAISED, TaskState.SUS
 _DONE_STATES = frozenset(state for state, stored in STORED_STATES.items() if State.DONE in stored)
 
 WITH_ERRORS = (TaskState.FAILED, TaskState.RETRYING)
+LATEST_ERRORS = 1_000
+"""The most tasks of one cause whose messages are read."""
 UNKNOWN_PLACE = "unknown"
 """The `error_at` of a failure that has no place in the application's code, or that an earlier release stored."""
 
@@ -188,7 +190,7 @@ class ErrorCount(NamedTuple):
     first_at: datetime
     last_at: datetime
     latest: list[str]
-    """The effect ids of up to 1,000 of them, latest first."""
+    """The effect ids of up to LATEST_ERRORS of them, latest first."""
 
 
 class CountsBySubscription(NamedTuple):

@@ -26,10 +26,13 @@ HOOKS = {
     "  note_thread()\n  super().__init__(*args, **kwargs)\napp.tasks['add'].Request = Noting",
     "none": "logging.getLogger('celery.worker.strategy').addFilter(note_thread)",
 }
+HOOKS["probes"] = HOOKS["none"]
 
 
 @pytest.mark.parametrize("hook", HOOKS)
-def test_a_backlog_is_received_in_the_main_thread_if_the_application_has_a_hook(deploy, hook):
+def test_a_backlog_is_received_in_the_main_thread_if_the_application_has_a_hook(deploy, hook, monkeypatch):
+    if hook == "probes":
+        monkeypatch.setenv("OUTBOX_HEALTH_FILE", "health")
     shop = deploy()
     with (shop.folder / "tasks.py").open("a") as module:
         module.write(f"{CODE}{HOOKS[hook]}\n")
@@ -38,4 +41,5 @@ def test_a_backlog_is_received_in_the_main_thread_if_the_application_has_a_hook(
     wait_until(lambda: all(shop.row(result)["state"] == "done" for result in results), 60)
     threads = (shop.folder / "threads").read_text().split()
     assert len(threads) >= CALLS
-    assert (set(threads) == {"MainThread"}) == (hook != "none")
+    assert (set(threads) == {"MainThread"}) == (hook in {"receiver", "request"})
+    assert (shop.folder / "health").exists() == (hook == "probes")

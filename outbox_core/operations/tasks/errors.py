@@ -11,6 +11,7 @@ from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import stored_task
+from outbox_core.tasks.scan import LATEST_ERRORS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
     from outbox_core.tasks.scan import ErrorCount, TaskScan
 
 
-_READ_MESSAGES = 1_000
 _SHOWN_MESSAGES = 5
 _WORD_WITH_DIGIT = re.compile(r"\b[^\W\d]*\d\w*")
 
@@ -103,7 +103,7 @@ def _different_messages(store: Store, counts: Sequence[ErrorCount]) -> dict[str,
     """
     by_message: dict[str, list[str]] = defaultdict(list)
     latest = [one for count in sorted(counts, key=lambda count: count.last_at, reverse=True) for one in count.latest]
-    for effect_id, message in store.search.last_errors(latest[:_READ_MESSAGES]):
+    for effect_id, message in store.search.last_errors(latest[:LATEST_ERRORS]):
         by_message[message].append(effect_id)
     wordings: Counter[str] = Counter()
     ranks = {}

@@ -19,7 +19,7 @@ from outbox_core.engine.workflows.paths import OPEN_WAIT, split_label
 from outbox_core.engine.workflows.steps import SIGNAL_ENTITY, StepKind, wait_target
 from outbox_core.engine.workflows.store.paths_codec import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
 from outbox_core.stores.codec.tag_indexes import TAG_INDEXES, tag_index, within_tag_index
-from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE
+from outbox_core.tasks.scan import LATEST_ERRORS, MATCH, UNKNOWN_PLACE
 from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState
 
 if TYPE_CHECKING:
@@ -35,7 +35,6 @@ _WORKFLOW_FIELDS = ("related", "members", "steps")
 _NOT_SUSPENDED = {"waits_for": {"$not": {"$gt": ""}}}
 _NOT_HELD = {f"{OPEN_WAIT}.held_at": {"$exists": False}}
 _RETRIED = [{"attempts": {"$gt": 0}}, {"retries": {"$gt": 0}}]
-_LATEST_ERRORS = 1_000
 
 
 def time_field(scan: TaskScan) -> str:
@@ -156,7 +155,7 @@ def error_stages(scan: TaskScan) -> list[dict[str, Any]]:
         "tasks": {"$sum": 1},
         "first_at": {"$min": "$updated_at"},
         "last_at": {"$max": "$updated_at"},
-        "latest": {"$topN": {"n": _LATEST_ERRORS, "sortBy": {"updated_at": -1}, "output": "$_id"}},
+        "latest": {"$topN": {"n": LATEST_ERRORS, "sortBy": {"updated_at": -1}, "output": "$_id"}},
     }
     wanted: dict[str, Any] = {"_id.counts": True}
     if scan.queues:

@@ -23,7 +23,6 @@ from celery.exceptions import (
     WorkerLostError,
 )
 
-from outbox_core.common.copying import replaced
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.engine.model.cancellation import StopCheck
 from outbox_core.engine.model.chunks import is_large
@@ -234,9 +233,7 @@ class Attempt:
             return outcome
         if isinstance(outcome, Retried):
             return replace(outcome, cause=replace(outcome.cause, result=self.stored_result))
-        if isinstance(outcome, Delivered):
-            return replaced(outcome, result=self.stored_result)
-        if isinstance(outcome, Dropped | Failed | Suspended):
+        if isinstance(outcome, Delivered | Dropped | Failed | Suspended):
             return replace(outcome, result=self.stored_result)
         return outcome
 

@@ -395,13 +395,13 @@ class PoolFeeder:
                 request = self._resubmit.popleft()
                 if not request.submitted and not request.ended:  # Each lost connection queues a waiting request again.
                     self._execute(request)
-            while self._has_room():
+            while self._can_hand_over():
                 self._hand_over(self._queued.popleft())
                 if self.is_solo:  # It has run, and the worker must now look at its broker and timers.
                     self._wake()
                     return
 
-    def _has_room(self) -> bool:
+    def _can_hand_over(self) -> bool:
         return bool(self._queued) and len(self._requests) < self.share()
 
     def _feed_from_pool(self) -> bool:
@@ -412,11 +412,11 @@ class PoolFeeder:
         if not self._feeding.acquire(blocking=False):
             return False
         try:
-            if self._has_room() and not self._receiver.has_hooks(self._queued[0]):
+            if self._can_hand_over() and not self._receiver.has_hooks(self._queued[0]):
                 self._hand_over(self._queued.popleft())
         finally:
             self._feeding.release()
-        return not self._has_room()
+        return not self._can_hand_over()
 
     def _withdraw_unwanted(self) -> None:
         """End the requests that were released, cancelled or terminated before a process got them."""

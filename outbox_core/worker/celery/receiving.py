@@ -49,8 +49,9 @@ class Receiver:
         self._started = time.monotonic()
 
     def has_hooks(self, work: object) -> bool:
-        """Return whether receiving some work may call a receiver of a signal, or a custom request class."""
-        if signals.task_received.receivers or signals.task_revoked.receivers:
+        """Return whether receiving some work may call the application's receiver of a signal, or its request class."""
+        receivers = signals.task_received.receivers + signals.task_revoked.receivers
+        if any(not getattr(receiver, "__module__", "").startswith("outbox_core.") for _, receiver in receivers):
             return True
         task = self._tasks.app.tasks.get(work.effect.name) if isinstance(work, Job) else None
         return task is not None and request_class(task.Request) is not EffectRequest

@@ -85,8 +85,8 @@ class StepWrites(EffectCollections):
         if transaction is not None or step.size > MAX_MEMBER_BYTES:
             self._write_in_run(claim, update, transaction)
             return
-        query = edge_filter(states.RENEW, self._tenant, (), claim.claim_id)
-        query |= {"_id": claim.effects[0].effect_id, "revoked": {"$ne": True}}  # `$in` costs the server a tenth more.
+        query = edge_filter(states.RENEW, self._tenant, [claim.effects[0].effect_id], claim.claim_id)
+        query["revoked"] = {"$ne": True}
         shared_writes.get().write(self._effects, (query, update), partial(self._write_in_run, claim, update))
 
     def close_inbox(self, claim: Claim, position: int, step: StoredStep, received: int, path: PathChange) -> bool:
