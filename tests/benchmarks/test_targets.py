@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.figures import Spread
-from benchmarks.release import LAST_RELEASE
+from benchmarks.release import LAST_RELEASE, LAST_VERSION
 from benchmarks.targets import judged
 
 
@@ -30,7 +30,8 @@ def test_a_start_target_is_judged_only_against_its_own_release(release, expected
 def test_the_cpu_per_task_is_judged_against_the_release_that_a_run_measures_by_default(cpu, is_met):
     systems = {"outbox": {"cpu": Spread.of([cpu]).document()}, "release": {"cpu": Spread.of([10]).document()}}
     figures = {"release_commit": LAST_RELEASE, "100": systems}
-    assert verdict("must: 100 random calls/s: CPU per task vs 0.7.0", "start", figures) == (cpu / 10, is_met)
+    what = f"must: 100 random calls/s: CPU per task vs {LAST_VERSION}"
+    assert verdict(what, "start", figures) == (cpu / 10, is_met)
 
 
 @pytest.mark.parametrize(("measured", "expected"), [(2.3, (2, True)), (2.9, (3, False))])

@@ -51,7 +51,7 @@ class Receiver:
     def has_hooks(self, work: object) -> bool:
         """Return whether receiving some work may call the application's receiver of a signal, or its request class."""
         receivers = signals.task_received.receivers + signals.task_revoked.receivers
-        if any(not getattr(receiver, "__module__", "").startswith("outbox_core.") for _, receiver in receivers):
+        if any(not str(getattr(receiver, "__module__", "")).startswith("outbox_core.") for _, receiver in receivers):
             return True
         task = self._tasks.app.tasks.get(work.effect.name) if isinstance(work, Job) else None
         return task is not None and request_class(task.Request) is not EffectRequest
