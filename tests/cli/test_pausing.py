@@ -161,7 +161,7 @@ def test_ticks_cost_the_same_however_much_a_paused_tenant_has(counting_harness: 
     single = spent()
     materialize(counting_harness.acme, 20, now=counting_harness.now(), first=1_100)
     few = spent()
-    assert (single, few) == (13, 14)  # Without a backlog, the search for further tenants is left out.
+    assert (single, few) == (11, 12)  # Without a backlog, the search for further tenants is left out.
     append(counting_harness.acme, *(f"e{number}" for number in range(2, 502)))
     materialize(counting_harness.acme, 500, now=counting_harness.now(), first=2_000)
     assert spent() == few

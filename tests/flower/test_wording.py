@@ -17,9 +17,10 @@ def text_of(client, path):
 def test_a_subscribers_data_and_times_can_be_read(failed_call, flower):
     client = flower(**BASIC)
     assert '"data": {"order": 17' in text_of(client, "")
-    assert "Oslo" in text_of(client, f"/action?do=retry-tasks&id={failed_call.task_id}")
+    assert '"data": {"order": 17' in text_of(client, f"/action?do=retry-tasks&id={failed_call.task_id}")
     page = text_of(client, f"/task?id={failed_call.task_id}")
     assert '"data": {\n    "order": 17,\n' in page
+    assert "Oslo" in page
     assert f"{failed_call.created_at:%Y-%m-%d %H:%M:%S} UTC" in page
 
 

@@ -87,8 +87,8 @@ def test_minutes_of_ticks_with_44_idle_consumers_send_no_message_and_with_paused
     assert 35 <= looked <= 60
     for store in tenants:
         store.consumers.set_paused(None, said(), paused=True)
-    # The tick's own document is read and set, and the due ones are asked for: nobody is.
-    assert minutes(1) == (12 * 3, 0)
+    # One command takes the tick, and another finds that no consumer is due.
+    assert minutes(1) == (12 * 2, 0)
     assert harness.hints.sent == []
 
 

@@ -160,10 +160,10 @@ def test_flower_ends_only_the_wait_that_its_form_has_shown(app, timed, kit):
     with serving(app, **BASIC) as client:
         page = loaded(client, f"/outbox/task?id={result.id}")
         assert links(page, "Run now") == []
-        form = form_of(client, *links(page, "End the wait"))
+        form, other_tab = (form_of(client, *links(page, "End the wait")) for _ in range(2))
         kit.advance(timedelta(seconds=1))
         assert "1 woken." in submit(client, form)
         timed.work()
-        assert "0 woken, 1 failed." in submit(client, form)
+        assert "0 woken, 1 failed." in submit(client, other_tab)
         assert len(links(loaded(client, "/outbox/tasks?state=suspended&step=next"), "End the wait")) == 1
         assert links(loaded(client, "/outbox/tasks?state=suspended"), "End the wait") == []

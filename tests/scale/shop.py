@@ -20,10 +20,10 @@ def build():
     def fail(*_):
         raise DefinitiveError("declined")
 
-    def approve(self):
+    def approve(self, signal="approval"):
         self.output.write("checking")
         self.step.run("check", int)
-        return self.step.wait_for("approval")
+        return self.step.wait_for(signal)
 
     for name in ("receipt", "remind", "bulk", "notify"):
         app.task(succeed, name=name, shared=False)
@@ -54,7 +54,7 @@ def _store_selected(app):
         tasks["remind"].apply_async(task_id=f"later-{number}", countdown=86_400, tags={"user": 42})
     tasks["approve"].apply_async(task_id="suspended", tags={"user": 42, "plan": "pro"})
     for task_id in ("woken-1", "woken-2"):
-        tasks["approve"].apply_async(task_id=task_id)
+        tasks["approve"].apply_async(("review",), task_id=task_id)
     tasks["limited"].apply_async(countdown=86_400)
     members = [tasks["receipt"].s().set(task_id=f"member-{number}") for number in range(3)]
     chord(members, tasks["receipt"].s().set(task_id="body"), app=app, task_id="group").delay()

@@ -165,6 +165,7 @@ def test_indexes_of_active_work_exclude_finished_work(databases: Databases) -> N
     assert keys["trigger_effects"] == {
         "named": 0,
         "keyed": 0,
+        "failed_by_unique_key": 0,
         "key_turns": 0,
         "erased_progress": 0,
         **dict.fromkeys(TAG_INDEXES, 0),
