@@ -150,8 +150,6 @@ class StepWrites(EffectCollections):
             query = {"_id": {"$in": [signal_receipt_key(task["_id"], signal_id)]}}
             names = [receipt.get("value") for receipt in self._find(RESULTS, query, ["value"], hint=[("_id", 1)])]
         stored = StoredEffect(task)
-        taken = set(map(str, task["taken"]))
-        unread = [one for one in task["sizes"] if one["position"] not in taken]
         return Recipient(
             tenant_id=self._tenant,
             task_id=task_id,
@@ -160,14 +158,14 @@ class StepWrites(EffectCollections):
             open=task.get("state") != State.DONE or stored.is_continued,
             revoked=stored.is_revoked,
             received=received,
-            position=received if task.get(MOVES_SIGNALS) else len(task["sizes"]),
-            signals=len(unread),
-            size=sum(one["size"] for one in unread),
+            position=received if task.get(MOVES_SIGNALS) else task["signal_count"],
+            signals=task["unread"]["count"],
+            size=task["unread"]["bytes"],
             has_signal=bool(names),
             signal_name=next((name for name in names if isinstance(name, str)), ""),
-            is_closed=any(task["closes"]) and not stored.is_continued,
+            is_closed=task["is_closed"] and not stored.is_continued,
             is_undone=bool(stored.undone_by),
-            is_signal_unread=any(one["is_sent"] for one in unread),
+            is_signal_unread=task["unread"]["has_id"],
         )
 
     def deliver(self, recipient: Recipient, signal: Signal) -> bool:
@@ -264,21 +262,29 @@ class StepWrites(EffectCollections):
     def _read_inbox(
         self, query: Mapping[str, Any], signal_id: str, transaction: Transaction | None
     ) -> Mapping[str, Any] | None:
-        """Return a task's INBOX_FIELDS, and what `recipient` needs of its signals and steps, without their values."""
+        """Return a task's INBOX_FIELDS, and a summary of its signals and steps whose size does not grow with them."""
         signals, steps = entries_of("signals"), entries_of("steps")
         size = {"$strLenBytes": {"$convert": {"input": "$$this.v.value", "to": "string", "onError": "", "onNull": ""}}}
-        is_sent = {"$eq": ["$$this.v.signal_id", {"$literal": signal_id}]}
+        position = {"$convert": {"input": "$$this.v.signal", "to": "string", "onError": "none", "onNull": "none"}}
+        # The last entry with a key wins, so each signal that a step has taken becomes null.
+        by_position = {"$arrayToObject": {"$concatArrays": [signals, _each(steps, {"k": position, "v": None})]}}
+        unread = {"$filter": {"input": {"$objectToArray": by_position}, "cond": "$$this.v"}}
+        summary = {
+            "count": {"$size": "$$unread"},
+            "bytes": {"$sum": _each("$$unread", size)},
+            "has_id": {"$in": [{"$literal": signal_id}, _each("$$unread", "$$this.v.signal_id")]},
+        }
 
         def names_with_id(entries: object, signal: str) -> dict[str, Any]:
             with_id = {"$filter": {"input": entries, "cond": {"$eq": [f"{signal}.signal_id", {"$literal": signal_id}]}}}
-            return {"$map": {"input": with_id, "in": f"{signal}.name"}}
+            return _each(with_id, f"{signal}.name")
 
         fields = {
             **dict.fromkeys(INBOX_FIELDS, True),
             "is_damaged": {"$not": {"$in": [{"$type": "$signals"}, ["object", "missing"]]}},
-            "sizes": {"$map": {"input": signals, "in": {"position": "$$this.k", "size": size, "is_sent": is_sent}}},
-            "taken": {"$map": {"input": steps, "in": "$$this.v.signal"}},
-            "closes": {"$map": {"input": steps, "in": "$$this.v.closes"}},
+            "signal_count": {"$size": signals},
+            "unread": {"$let": {"vars": {"unread": unread}, "in": summary}},
+            "is_closed": {"$in": [True, _each(steps, "$$this.v.closes")]},
             "signal_names": names_with_id(signals, "$$this.v"),
             "taken_names": names_with_id(steps, "$$this.v.taken"),
         }
@@ -289,3 +295,7 @@ class StepWrites(EffectCollections):
                 # A new primary's majority snapshot may be older than the task.
                 return effects.with_options(read_concern=LINEARIZABLE).find_one(query, fields, hint=BY_ID)
         return task
+
+
+def _each(entries: object, value: object) -> dict[str, Any]:
+    return {"$map": {"input": entries, "in": value}}

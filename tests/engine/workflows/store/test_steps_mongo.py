@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 
+import bson
 import pytest
 
 from outbox_core import InvalidInputError
@@ -95,6 +96,22 @@ def test_a_signal_is_not_written_over_one_that_arrived_after_the_read(flows):
     assert not effects.deliver(read, Signal("other", "item", '"second"'))
     flows.work()
     assert flows.result(result) == "first"
+
+
+def test_a_sender_reads_as_much_however_many_signals_and_steps_the_task_has(flows):
+    outbox = flows.app.outbox
+    effects = outbox.tenant("default").effects
+    result = flows._task("flow", lambda self: [self.step.wait_for("read") for _ in range(99)]).delay()
+    sizes = set()
+    for total in (10, 20):
+        for _ in range(10):
+            outbox.signal(result.id, "read", "a longer value")
+            outbox.signal(result.id, "unread", "é")
+        flows.work()
+        found = effects.recipient(result.id)
+        assert (found.position, found.signals, found.size) == (2 * total, total, total * len('"é"'.encode()))
+        sizes.add(len(bson.encode(effects._read_inbox(effects._task(result.id), "", None))))
+    assert len(sizes) == 1
 
 
 def test_a_signal_and_a_revocation_reach_a_paused_task(timed, kit):
