@@ -169,7 +169,8 @@ def test_documents_keep_their_shape(opened: Outbox) -> None:
     assert rule["rule"]["vars"] == ["folder"]
     opened.tenant("t").effects.claim_due(9, worker="w", lease=Limits().effect_lease)
     effect = document("run", "t|e1|every")
-    of_a_task = {"steps", "earlier_steps", "signals", "questions", "wait", "status", "reasons", "skipped_wait", "patches"}
+    of_a_task = {"steps", "signals", "wait", "status", "reasons", "skipped_wait", "patches"}
+    of_a_task |= {"earlier_steps", "questions"}
     assert set(effect) == {
         "verdict",
         "tenant_id",
