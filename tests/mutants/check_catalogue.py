@@ -43,7 +43,7 @@ def test_mutants_name_tests_that_exist() -> None:
     defined = {file: source_of_tests(ROOT / file) for file in {test.partition("::")[0] for test in named}}
     for test in named:
         file, _, name = test.partition("::")
-        assert f"def {name.partition('[')[0]}" in defined[file], test
+        assert not name or f"def {name.partition('[')[0]}(" in defined[file], test
 
 
 def test_mutants_have_unique_names_a_description_and_existing_guarantees() -> None:

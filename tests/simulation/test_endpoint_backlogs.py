@@ -99,9 +99,10 @@ def test_it_does_not_wait_for_a_turn_of_each_endpoints_queue():
     with running_shop() as shop:
         for number in range(30):
             shop.subscribe(f"busy{number}", to=f"changed{number}")
-            shop.publish(f"changed{number}", 6)
+            shop.publish(f"changed{number}", 12)
             shop.simulation.scheduler.run_for(0.1)
         shop.run_until(lambda: "busy29" in shop.requests)
+        shop.simulation.scheduler.run_for(10)
         assert shop.requests_before_healthy() <= FAIR
 
 
