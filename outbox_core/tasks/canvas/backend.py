@@ -144,13 +144,15 @@ class DurableBackend(FailureHooks):
             return super().on_task_call(producer, task_id)
         if isinstance(self, RedisResults):
             return None
-        prepare = super().on_task_call
         if not replies_by_message(self):
-            return prepare(producer, task_id)
+            return super().on_task_call(producer, task_id)
         if task_join_will_block():  # Celery then declares no queue.
             return None
         self._choose_reply_queue()
-        return producer.broker.call(lambda connection, _: prepare(connection.Producer(auto_declare=False), task_id))
+        # Celery's own method would retry without a limit, also after the caller has left.
+        return producer.broker.call(
+            lambda connection, _: self.binding(connection.default_channel).declare(), verify=True
+        )
 
     def iter_native(self, result: Any, *args: Any, **options: Any) -> Any:
         """Wait for a group's results, which its canvas may not have subscribed to."""

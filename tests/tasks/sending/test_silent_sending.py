@@ -4,12 +4,14 @@ import os
 import time
 from collections import Counter
 from contextlib import closing
+from unittest import mock
 from urllib.parse import urlsplit
 
 import psutil
 import pytest
 from celery import chord, group
 from kombu.exceptions import OperationalError
+from redis import Redis
 
 from outbox_core.errors import UnreachableError
 from outbox_core.tasks.sending.broker import _VERIFIED_S
@@ -78,6 +80,30 @@ def test_a_call_is_refused_in_time_if_its_reply_queue_cannot_be_declared(prepare
     with frozen_broker(shop), within(CALL_S, "the call"), pytest.raises(OperationalError):
         shop.add.delay(1, 2)
     assert stored(shop, "add") == 0
+
+
+@BROKERS
+def test_a_refused_call_leaves_no_thread_that_keeps_declaring_its_reply_queue(prepare, rabbit):
+    shop = prepare(rabbit=rabbit, backend="rpc://")
+    broken = mock.patch.object(shop.app.backend.Queue, "declare", side_effect=ConnectionResetError)
+    with broken as declare, pytest.raises(OperationalError):
+        shop.add.delay(1, 2)
+    assert declare.call_count == 1
+    assert stored(shop, "add") == 0
+
+
+@BROKERS
+def test_the_reply_queue_is_declared_after_the_broker_has_closed_the_connections(prepare, rabbit):
+    shop = prepare(rabbit=rabbit, backend="rpc://")
+    shop.add.delay(1, 2)
+    if rabbit:
+        shop.rabbitmqctl("close_all_connections", "a restart")
+    else:
+        with Redis(port=shop.redis.port) as client:
+            client.client_kill_filter(_type="normal")
+    time.sleep(_VERIFIED_S)
+    shop.add.delay(1, 2)
+    assert stored(shop, "add") == 2
 
 
 @pytest.mark.parametrize(("rabbit", "pool"), [*((False, pool) for pool in POOLS), (True, "prefork"), (True, "gevent")])
