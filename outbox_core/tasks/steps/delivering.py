@@ -7,15 +7,19 @@ the grouped writes of workers, for as long as the caller pleases. So a call of `
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+import os
+import threading
+from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import TASKS, join_key, task_key
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.common.system import retry_transient
+from outbox_core.common.wait_budget import counted_wait
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
@@ -44,12 +48,17 @@ from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.unstored import Waits, find_unstored
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from outbox_core.common.checks import Checks
     from outbox_core.engine.workflows.steps import Recipient
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
 _logger = logging.getLogger("outbox.run")
+
+_turns: WeakValueDictionary[tuple[int, str, str], threading.RLock] = WeakValueDictionary()
+"""The locks of the tasks that are being signalled. A key has the process id, because a fork may copy a held lock."""
 
 
 class CancelledRecipientError(CallEndedError):
@@ -107,7 +116,25 @@ def send_signal(
 
     if within is not None:
         return send()
-    return retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), send)
+    in_turn = _turn(tenant_id or current_tenant.get(), task_id, runtime.limits.op_timeout.total_seconds() / 2)
+    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    return retry_transient(runtime.clock, deadline, in_turn(send))
+
+
+@contextmanager
+def _turn(tenant_id: str, task_id: str, timeout_s: float) -> Iterator[None]:
+    """Let the threads of a process signal a task one at a time, because only one of several concurrent writes succeeds.
+
+    That write is conditional, so a thread can safely go ahead once it has waited for `timeout_s`.
+    """
+    lock = _turns.setdefault((os.getpid(), tenant_id, task_id), threading.RLock())
+    with counted_wait():
+        has_turn = lock.acquire(timeout=timeout_s)
+    try:
+        yield
+    finally:
+        if has_turn:
+            lock.release()
 
 
 def _keep_inbox_open(store: Store, recipient: Recipient, signal: Signal) -> None:

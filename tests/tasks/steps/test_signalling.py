@@ -11,8 +11,11 @@ import pytest
 from pymongo import AsyncMongoClient, MongoClient
 
 from outbox_core import EffectNotFoundError, InvalidInputError, StepTimeoutError
+from outbox_core.common.limits import Limits
 from outbox_core.engine.store.announcing import Announcing, Inserted
 from outbox_core.engine.workflows.steps import MAX_SIGNALS
+from outbox_core.engine.workflows.store.steps_mongo import StepWrites
+from outbox_core.testing import OutboxTest
 from tests.tasks.canvas.shop import OPERATOR
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until
@@ -179,6 +182,35 @@ def test_concurrent_senders_and_a_worker_lose_and_repeat_nothing(app):
         wait_until(lambda: flows.work() or result.ready(), 60)
     assert [one.exception() for one in sent] == [None] * 48
     assert sorted(flows.result(result)) == list(range(24))
+
+
+def test_the_threads_of_a_process_do_not_race_to_signal_a_task(app, kit, monkeypatch):
+    deliver = StepWrites.deliver
+    monkeypatch.setattr(StepWrites, "deliver", lambda *args: time.sleep(0.002) or deliver(*args))
+    flows = Flows(app)
+    result = collector(flows, 16).delay()
+    began = kit.now
+    with ThreadPoolExecutor(8) as senders:
+        assert all(senders.map(lambda n: app.outbox.signal(result.id, "item", n), range(16)))
+    assert kit.now == began  # The pause before a retry would have moved the clock.
+    kit.drain_and_run_all()
+    assert sorted(result.get()) == list(range(16))
+
+
+def test_a_stalled_sender_does_not_stop_the_other_threads(app, monkeypatch):
+    deliver = StepWrites.deliver
+
+    def after_another_thread(*args):
+        monkeypatch.setattr(StepWrites, "deliver", deliver)
+        assert senders.submit(app.outbox.signal, result.id, "item", "other").result(timeout=30)
+        return deliver(*args)
+
+    monkeypatch.setattr(StepWrites, "deliver", after_another_thread)
+    with ThreadPoolExecutor(1) as senders, OutboxTest(app=app, limits=Limits(op_timeout=timedelta(seconds=0.4))) as kit:
+        result = collector(Flows(app), 2).delay()
+        assert app.outbox.signal(result.id, "item", "stalled")
+        kit.drain_and_run_all()
+        assert result.get() == ["other", "stalled"]
 
 
 def test_the_task_id_is_enough_unless_several_tenants_have_it(flows):
