@@ -70,7 +70,8 @@ class WorkerDriver(Driver):
     def is_settled(self):
         time.sleep(0.3)
         due = {"state": {"$in": ["pending", "claimed"]}, "not_before": {"$lt": self.in_an_hour()}}
-        live = {"tenant_id": self.tenant, "$or": [due, {"state": "blocked"}]}
+        waiting = {"state": {"$in": ["blocked", "paused"]}}  # A sweep resumes a call that raced with its pause's end.
+        live = {"tenant_id": self.tenant, "$or": [due, waiting]}
         effects = self.workers.shop.database["trigger_effects"]
         if self.outbox.postgres.calls.backlog().rows:
             return False
