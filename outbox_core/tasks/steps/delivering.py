@@ -7,7 +7,6 @@ the grouped writes of workers, for as long as the caller pleases. So a call of `
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -17,6 +16,7 @@ from weakref import WeakValueDictionary
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import TASKS, join_key, task_key
+from outbox_core.common.process import PerProcess
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.common.system import retry_transient
 from outbox_core.common.wait_budget import counted_wait
@@ -57,8 +57,8 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("outbox.run")
 
-_turns: WeakValueDictionary[tuple[int, str, str], threading.RLock] = WeakValueDictionary()
-"""The locks of the tasks that are being signalled. A key has the process id, because a fork may copy a held lock."""
+_turns: PerProcess[WeakValueDictionary[tuple[str, str], threading.RLock]] = PerProcess(WeakValueDictionary)
+"""The locks of the tasks that are being signalled, by tenant and task id."""
 
 
 class CancelledRecipientError(CallEndedError):
@@ -127,7 +127,7 @@ def _turn(tenant_id: str, task_id: str, timeout_s: float) -> Iterator[None]:
 
     That write is conditional, so a thread can safely go ahead once it has waited for `timeout_s`.
     """
-    lock = _turns.setdefault((os.getpid(), tenant_id, task_id), threading.RLock())
+    lock = _turns.get().setdefault((tenant_id, task_id), threading.RLock())
     with counted_wait():
         has_turn = lock.acquire(timeout=timeout_s)
     try:
