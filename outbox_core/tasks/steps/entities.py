@@ -123,10 +123,10 @@ def send_to_entity(
     if not is_stored:  # Each sender of this signal stores the call under the same id, so the store knows a repetition.
         started = _Started(task_id)
         new = replace(call, task_id=task_id, signal=signal, may_exist=True)
-        is_duplicate = enqueue_tasks(store, runtime, [expect_merge(started, new)])
+        duplicates = enqueue_tasks(store, runtime, [expect_merge(started, new)])
         if started.id != task_id:
             task_id = reroute(task_id, started.id)
-        elif not is_duplicate:
+        elif duplicates is not None and not duplicates:
             return True
     with suppress(EffectNotFoundError):
         return send_signal(store, runtime, call.tenant_id, task_id, signal, is_late=is_late)
