@@ -29,6 +29,7 @@ from outbox_core.tasks import framework
 from outbox_core.tasks.sql.rows import is_sql_session, is_sql_transaction
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 from outbox_core.tasks.sql.waiting_rows import WaitingRows
+from outbox_core.tasks.starting import pass_origin_to_threads
 from outbox_core.telemetry.context import Spans
 
 if TYPE_CHECKING:
@@ -106,6 +107,7 @@ class Wiring(OutboxBase):
 
         If `settings` is a function, it is called on first use.
         """
+        pass_origin_to_threads()
         self._source = settings
         self._environment = environment_values()
         if isinstance(settings, Settings):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from contextvars import Context
 from typing import TYPE_CHECKING
 
 from outbox_core.common.background import OutboxThread
@@ -26,7 +25,7 @@ def resume_in_child(resume: Callable[[], None]) -> None:
     if _uses_gevent():
         sys.modules["gevent"].spawn(run)
     else:
-        OutboxThread(target=Context().run, args=(run,), name="outbox-follow-resume", daemon=True).start()
+        OutboxThread(target=run, name="outbox-follow-resume", daemon=True).start()
 
 
 def _uses_gevent() -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import Future, wait
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
@@ -15,6 +16,10 @@ _T = TypeVar("_T")
 
 class OutboxThread(threading.Thread):
     """A thread of the outbox that may call tasks. Unlike a task's own thread, it makes no call on behalf of a run."""
+
+    def start(self) -> None:
+        """Start the thread in an empty context, even where threads inherit that of their starter."""
+        Context().run(super().start)
 
 
 def in_background(purpose: str, function: Callable[[], _T]) -> Future[_T]:

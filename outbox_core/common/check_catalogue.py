@@ -109,16 +109,16 @@ class Check(Enum):
         "tags-not-inherited",
         Response.REPORTED,
         "A search or a cancellation by tag can miss the call.",
-        "Pass `tags` to that call or signature. In a thread, you can instead use `contextvars.copy_context().run`.",
+        "Pass `tags` to that call or signature. In a thread, you can instead use a `ThreadPoolExecutor`.",
     )
     TENANT_NOT_INHERITED = (
         "tenant-not-inherited",
         Response.CALL_RAISES,
         (
-            "It would belong to the tenant `default`, where an event misses its tenant's subscriptions, and a call is "
-            "taken for that of another tenant with the same id or unique key."
+            "A thread or greenlet can go on to work for other tenants, so it has none. It would act for the tenant "
+            "`default`, or reach another tenant's call with the same id."
         ),
-        "Start the thread's function with `contextvars.copy_context().run`, or pass `tenant=`.",
+        "Use a `ThreadPoolExecutor`, start the function with `contextvars.copy_context().run`, or pass `tenant=`.",
     )
     THREAD_OUTLIVES_RUN = (
         "thread-outlives-run",

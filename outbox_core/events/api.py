@@ -29,8 +29,8 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.events.unjoined import check_no_transaction
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sql.rows import is_sql_session
-from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
-from outbox_core.tasks.threads import active_runs, check_thread_tenant
+from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, recorded_tenant, send_once
+from outbox_core.tasks.threads import check_thread_tenant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -80,10 +80,11 @@ class EventMethods(TaskMethods):
         tenant_id = require_id(current_tenant.get() if tenant is None else as_id(tenant), "tenant")
         event = event_of_fields(runtime.entropy, {**fields, "type": type, "data": data}, "publish")
         check_event(event, runtime.limits)
-        if tenant is None and active_runs and current_tenant.get(None) is None:
+        if tenant is None:
             check_thread_tenant(runtime.checks, type, f"The event {type!r} is published")
         if is_made_by_task():
-            identity = (tenant_id, fields.get("event_id") or (event.attributes, event.data))
+            content = fields.get("event_id") or (event.attributes, event.data)
+            identity = (recorded_tenant() if tenant is None else tenant_id, content)
             send = partial(self.publish, type, data, tenant=tenant, session=session, **fields)
             what = f"the event {type!r}"
             return send_once(Outgoing(what, lambda: identity, send, lambda made: made or event.event_id, session))

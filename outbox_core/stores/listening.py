@@ -7,6 +7,8 @@ import threading
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
+from outbox_core.common.background import OutboxThread
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -26,7 +28,7 @@ class SharedListener(ABC):
         with self._lock:
             self._callbacks.append(callback)
             if not self._running:
-                threading.Thread(target=self._run, name="outbox-listener", daemon=True).start()
+                OutboxThread(target=self._run, name="outbox-listener", daemon=True).start()
                 self._running = True
         return lambda: self._callbacks.remove(callback)
 

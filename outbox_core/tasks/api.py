@@ -42,6 +42,7 @@ from outbox_core.tasks.sql.rows import (
     texts_of_keys,
 )
 from outbox_core.tasks.steps.outside import should_revoke
+from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -209,6 +210,8 @@ class TaskMethods(OutboxBase):
             return []
         valid = valid_task_ids(_require_ids(task_ids))
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        for task_id in valid:
+            check_thread_lookup(self.runtime.checks, task_id, tenant)
         with self._limited_waits():
             revoked = revoke_for_caller(self.store, self.runtime, valid, tenant_id, terminate=terminate)
             if tenant_id is None and len(revoked) < len(valid):

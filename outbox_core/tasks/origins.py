@@ -1,73 +1,92 @@
-"""Tell a thread, a greenlet or an executor's job which run has started it.
+"""Describe the code that has started a thread, a greenlet or a pool's job.
 
-Python gives them an empty context. They get only the run's key, and neither its tenant nor its transaction, because
-they may outlive the run and then work for others.
+Python gives them an empty context. A job works for its submitter, so it gets the submitter's tenant and tags until it
+ends. A thread or a greenlet may go on to work for other tenants, as one that reads a queue does, so it gets only an
+`Origin`. Neither gets a transaction. `starting.py` passes all this on.
 """
 
 from __future__ import annotations
 
-import sys
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context, ContextVar
-from functools import cache, partial, wraps
-from threading import Thread, current_thread
-from typing import TYPE_CHECKING, Any, NamedTuple
+from contextvars import ContextVar
+from threading import current_thread, main_thread
+from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.common.background import OutboxThread
-from outbox_core.tasks.current import current_step
+from outbox_core.common.tags import read_tags, traced_entries
+from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.run.running import current_tenant
+from outbox_core.tasks.current import current_attempt, current_step
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Mapping
 
 
 class Origin(NamedTuple):
-    """The run that has started some code, and whether that code is an executor's job.
-
-    A job belongs to the place that submitted it. A thread may go on to work for other parts of the run.
-    """
+    """The code that has started a thread, a greenlet or a job."""
 
     run: object = None
+    """The key of its run, if it had one."""
     is_job: bool = False
+    is_of_step: bool = False
+    """Whether it was inside a step. What a step starts is the step's work."""
+    tenant: str | None = None
+    """Its tenant, or that of the code that has started it in turn. The application's own code has none."""
+    tags: Mapping[str, str] | None = None
+    """The tags that its calls inherit."""
+    named_runs: int = 0
+    """The value that `NamedRuns.ended` had."""
 
 
-_NOBODY = Origin()
+class NamedRuns:
+    """Counts the runs of named tenants in this process, so that a thread can tell whether it has met one."""
+
+    ended = 0
+
+
+NOBODY = Origin()
+"""The origin of the application's own code."""
+
 origin: ContextVar[Origin] = ContextVar("outbox_origin")
+
+acting_for_tags: ContextVar[Mapping[str, str] | None] = ContextVar("outbox_tags", default=None)
+"""The tags that new calls inherit instead of the running task's, as when one of the outbox's tasks calls an undo."""
 
 
 def current_origin() -> Origin:
-    """Return what has started the current code. What a step starts is the step's work, and has no origin."""
-    return _NOBODY if current_step.get() else origin.get(getattr(current_thread(), "outbox_origin", _NOBODY))
+    """Return what has started the current code.
+
+    A thread without a known origin may work for any run beside it, unless it is the main thread or a daemon, such as
+    one that sends a heartbeat.
+    """
+    found = _known_origin()
+    if found is None:
+        thread = current_thread()
+        is_applications = thread.daemon or thread is main_thread()
+        found = NOBODY if is_applications else Origin(tenant=DEFAULT_TENANT, named_runs=NamedRuns.ended)
+    return found._replace(is_of_step=True) if current_step.get() else found
 
 
-@cache
-def pass_origin_to_threads() -> None:
-    """Wrap the functions that start work in another thread. Only a process that runs tasks needs this."""
-    start = Thread.start
-    submit: Callable[..., Any] = ThreadPoolExecutor.submit
-
-    @wraps(start)
-    def start_with_origin(thread: Any) -> None:
-        if not isinstance(thread, OutboxThread):
-            thread.outbox_origin = Origin(current_origin().run)
-        start(thread)
-
-    @wraps(submit)
-    def submit_with_origin(executor: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        return submit(executor, partial(_run_job, Origin(current_origin().run, is_job=True), function), *args, **kwargs)
-
-    Thread.start = start_with_origin  # type: ignore[method-assign,assignment]
-    ThreadPoolExecutor.submit = submit_with_origin  # type: ignore[method-assign]
-    if gevent := sys.modules.get("gevent"):
-        gevent.Greenlet.add_spawn_callback(_pass_to_greenlet)
+def _known_origin() -> Origin | None:
+    return origin.get(None) or getattr(current_thread(), "outbox_origin", None)
 
 
-def _run_job(job: Origin, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    origin.set(job)  # It stays until the thread's next job, so that the future's callbacks have it too.
-    return function(*args, **kwargs)
+def works_for_tenant() -> bool:
+    """Return whether the current code, or that which has started it, is known to work for a tenant."""
+    return bool(current_tenant.get("") or (_known_origin() or NOBODY).tenant)
 
 
-def _pass_to_greenlet(greenlet: Any) -> None:
-    run = None if current_step.get() else origin.get(_NOBODY).run
-    if run and greenlet.gr_context is None:
-        greenlet.gr_context = Context()
-        greenlet.gr_context.run(origin.set, Origin(run))
+def inherited_tags() -> Mapping[str, str]:
+    """Return the tags that the running task passes on. A batch function is not the run of one call, so it has none."""
+    if (tags := acting_for_tags.get()) is not None:
+        return tags
+    if attempt := current_attempt.get():
+        return read_tags(traced_entries(attempt.run.effect.trace))
+    own = origin.get(NOBODY)
+    return (own.tags or {}) if own.is_job and current_tenant.get("") else {}
+
+
+def new_origin(*, is_job: bool) -> Origin:
+    """Return the origin of what the current code starts."""
+    own = current_origin()
+    if tenant := current_tenant.get(""):
+        return Origin(own.run, is_job, own.is_of_step, tenant, inherited_tags(), NamedRuns.ended)
+    return own._replace(is_job=is_job)

@@ -10,8 +10,10 @@ from contextvars import copy_context
 from itertools import count, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.common.process import PerProcess
 from outbox_core.common.times import real_monotonic
+from outbox_core.tasks.origins import current_origin, origin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -108,13 +110,14 @@ class ResultPoller:
         """Call `read` after a delay, in a copy of the current context. This updates `needs`, and never blocks."""
         future: Future[Any] = Future()
         context = copy_context()
+        context.run(origin.set, current_origin())
 
         def in_context(fetched: Fetched) -> object:
             return context.run(read, fetched)
 
         with self._changed:
             if not self._is_running:
-                threading.Thread(target=self._run, name="outbox-results", daemon=True).start()
+                OutboxThread(target=self._run, name="outbox-results", daemon=True).start()
                 self._is_running = True
             heapq.heappush(
                 self._reads, _Read(real_monotonic() + delay_s, next(self._numbers), needs, in_context, future)

@@ -41,6 +41,7 @@ from outbox_core.tasks.internals import KeyValueHooks, is_awaited
 from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
 from outbox_core.tasks.serialization import read_fields
 from outbox_core.tasks.sql.merged import read_receipts
+from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -252,6 +253,7 @@ class OutboxBackend(KeyValueHooks):
         rows = {}
         foreign = []
         for task_id, by_tenant in by_id.items():
+            check_thread_lookup(self._outbox.runtime.checks, task_id, self.tenant)
             own = by_tenant.get(current_tenant.get())
             found = [own] if own else [row for owner, row in by_tenant.items() if self._may_read(task_id, owner)]
             if len(found) > 1:

@@ -55,7 +55,7 @@ from outbox_core.tasks.sending.notices import send_run_event
 from outbox_core.tasks.sending.producer import bounded_producer
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
 from outbox_core.tasks.sql.uses import failing_if_refused, uses_of
-from outbox_core.tasks.threads import call_as_run, value_in_run
+from outbox_core.tasks.threads import call_as_run, check_thread_tenant, tenant_in_run, value_in_run
 from outbox_core.telemetry.context import bound
 
 if TYPE_CHECKING:
@@ -70,16 +70,18 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 
-around_body: ContextVar[tuple[Task, Callable[[Callable[[], Any]], Any]] | None] = ContextVar("around", default=None)
+around_body: ContextVar[tuple[Task, Callable[[Callable[[], Any]], Any]] | None] = ContextVar(
+    "outbox_around", default=None
+)
 """The claimed task that is about to start, and the function that runs its body."""
 
-mapped_task: ContextVar[Task | None] = ContextVar("mapped", default=None)
+mapped_task: ContextVar[Task | None] = ContextVar("outbox_mapped", default=None)
 """The task that `map`, `starmap` or `chunks` calls for each item."""
 
-_async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", default=None)
+_async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("outbox_request", default=None)
 """The running coroutine's task and request. Celery keeps them per thread, and coroutines share one."""
 
-_starting_request: ContextVar[Sequence[Any]] = ContextVar("starting_request", default=())
+_starting_request: ContextVar[Sequence[Any]] = ContextVar("outbox_starting_request", default=())
 """The running task and its request, for threads with a copy of its context. It is emptied when the run ends."""
 
 
@@ -234,7 +236,7 @@ class DurableTask(Task):
     @_Default
     def tenant(self) -> str:
         """The tenant of the running task."""
-        return value_in_run(self, current_tenant, "tenant")
+        return tenant_in_run(self)
 
     @_Default
     def lifespan(self) -> Any:
@@ -603,6 +605,7 @@ def _wrap_call(cls: Any) -> None:
             body = failing_if_refused(self.request)(body)
         if self.transactional and not isinstance(current_transaction.get(), OutboxTransaction):
             outbox = outbox_of(self)
+            check_thread_tenant(outbox.runtime.checks, self.name, f"task {self.name} is run")
             with bound(bot=self.name):
                 return run_in_transaction(outbox.tenant(current_tenant.get()), outbox.runtime, lambda _: body())
         return body()

@@ -18,6 +18,7 @@ from opentelemetry import trace
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.common.process import PerProcess
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.causes import only_cause
@@ -294,7 +295,7 @@ class _Flusher:
         self._flush = flush
         # Looked up now, because the unpatched class would block every greenlet.
         self._requests: queue.SimpleQueue[threading.Event] = queue.SimpleQueue()
-        threading.Thread(target=self._serve, name="outbox-traces", daemon=True).start()
+        OutboxThread(target=self._serve, name="outbox-traces", daemon=True).start()
 
     def flush(self) -> None:
         """Request a flush and wait at most FLUSH_S."""

@@ -10,6 +10,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.outcomes import ENQUEUED, DropReason, bounded
 from outbox_core.engine.model.states import DONE
@@ -194,7 +195,7 @@ class StoredMeters(Meters):
     def _ensure_thread(self) -> None:
         """Start the thread on first use. If the thread limit is reached, the next call retries."""
         if self._every_s is not None and self._thread is None and not self._closed.is_set():
-            thread = threading.Thread(target=self._run, name="outbox-meters", daemon=True)
+            thread = OutboxThread(target=self._run, name="outbox-meters", daemon=True)
             with contextlib.suppress(RuntimeError):
                 thread.start()
                 self._thread = thread

@@ -1,28 +1,28 @@
-"""A thread that a tenant's task starts without its context has the default tenant."""
+"""A thread that a tenant's task starts without its context has no tenant."""
 
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
-from threading import Thread
+from functools import partial
+from threading import Event, Thread
 
 import pytest
 
-from outbox_core import StrictModeError
+from outbox_core import ConfigurationError, StrictModeError
 from outbox_core.testing import OutboxTest
 from tests.tasks.kit_apps import installed_app
+from tests.tasks.thread_ways import Consumer, in_thread
 
 SENDS = {
     "event": lambda app, **options: app.outbox.publish("export.done", **options),
-    "unique call": lambda app, **options: app.tasks["shop.index"].apply_async(**options),
-    "call with an id": lambda app, **options: app.tasks["shop.mail"].apply_async(task_id="mail-17", **options),
+    "call": lambda app, **options: app.tasks["shop.mail"].apply_async(**options),
+    "chain": lambda app, **options: (app.tasks["shop.mail"].si() | app.tasks["shop.mail"].si()).apply_async(**options),
+    "revoke": lambda app, **options: app.outbox.revoke("mail-17", **options),
 }
 
 
 @pytest.fixture
 def app():
     with installed_app() as app:
-
-        @app.task(name="shop.index", unique_key="all")
-        def index(): ...
 
         @app.task(name="shop.mail")
         def mail(): ...
@@ -33,9 +33,9 @@ def app():
 def run_for(app, tenants, body):
     """Run `body` in a task of each tenant, and return the result of the last one."""
 
-    @app.task(name="shop.export")
-    def export():
-        body()
+    @app.task(name="shop.export", bind=True)
+    def export(self):
+        return body(self)
 
     with OutboxTest(app=app) as kit:
         for tenant in tenants:
@@ -44,43 +44,70 @@ def run_for(app, tenants, body):
         return result.get(propagate=False)
 
 
-def in_thread(function, *args, **kwargs):
-    with ThreadPoolExecutor() as pool:
-        pool.submit(function, *args, **kwargs).result()
-
-
 each_send = pytest.mark.parametrize("send", SENDS.values(), ids=SENDS)
 
 
 @each_send
-def test_tenant_not_inherited_fires_in_a_thread_without_the_context(app, send):
-    error = run_for(app, ["acme", "globex"], lambda: in_thread(send, app))
+def test_tenant_not_inherited_fires_in_a_thread_and_fails_the_task_that_ignores_its_error(app, send):
+    def body(_task):
+        with suppress(StrictModeError):
+            in_thread(partial(send, app))
+
+    error = run_for(app, ["acme"], body)
     assert isinstance(error, StrictModeError)
-    assert "[tenant-not-inherited:" in str(error)
+    assert "[tenant-not-inherited" in str(error)
 
 
 @each_send
 def test_tenant_not_inherited_passes_with_the_context_or_a_tenant(app, send):
-    def body():
-        in_thread(copy_context().run, send, app)
-        in_thread(send, app, tenant="initech")
+    def body(task):
+        in_thread(partial(copy_context().run, send, app))
+        in_thread(lambda: send(app, tenant=task.tenant))
 
     assert run_for(app, ["acme", "globex"], body) is None
 
 
 @each_send
 def test_tenant_not_inherited_passes_in_the_default_tenant(app, send):
-    assert run_for(app, ["default"] * 2, lambda: in_thread(send, app)) is None
+    def body(_task):
+        in_thread(partial(send, app))
+
+    assert run_for(app, ["acme", "default"], body) is None
 
 
-def test_tenant_not_inherited_passes_for_a_plain_call_and_a_daemon_thread(app):
-    published = []
+def test_tenant_not_inherited_passes_in_a_daemon_thread_of_the_application(app):
+    heartbeat = Consumer(daemon=True).start()
+    try:
+        assert run_for(app, ["acme"], lambda _: bool(heartbeat(partial(app.outbox.publish, "worker.alive")))) is True
+    finally:
+        heartbeat.close()
 
-    def body():
-        in_thread(app.tasks["shop.mail"].delay)
-        heartbeat = Thread(target=lambda: published.append(app.outbox.publish("worker.alive")), daemon=True)
-        heartbeat.start()
-        heartbeat.join()
 
-    assert run_for(app, ["acme"], body) is None
-    assert len(published) == 1
+@pytest.mark.parametrize(("tenants", "is_refused"), [(["default"] * 2, False), (["default", "acme"], True)])
+def test_a_thread_that_outlives_its_run_is_refused_once_it_has_met_a_named_tenant(app, tenants, is_refused):
+    consumer = Consumer(daemon=True)
+    try:
+        result = run_for(app, tenants, lambda _: consumer(app.tasks["shop.mail"].delay).id)
+    finally:
+        consumer.close()
+    assert isinstance(result, StrictModeError) == is_refused
+
+
+def test_a_thread_that_outlives_its_run_does_not_read_the_tenant_of_the_next(app):
+    is_next, errors, threads = Event(), [], []
+
+    def late(task):
+        is_next.wait(30)
+        with pytest.raises(ConfigurationError, match="cannot tell which run") as raised:
+            _ = task.tenant
+        errors.append(raised.value)
+
+    def body(task):
+        if not threads:
+            threads.append(Thread(target=late, args=[task]))
+            return threads[0].start()
+        is_next.set()
+        return threads[0].join()
+
+    run_for(app, ["acme", "globex"], body)
+    assert len(errors) == 1

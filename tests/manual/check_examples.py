@@ -212,22 +212,22 @@ EXAMPLES = {
     """),
     "invalid-tags": example('mail.apply_async([17], tags={"customer id": 42})'),
     "tags-not-inherited": example("""
-        from concurrent.futures import ThreadPoolExecutor
+        from threading import Thread
 
         @app.task
         def export(user_id):
-            with ThreadPoolExecutor() as pool:
-                pool.submit(mail.delay, user_id)
+            thread = Thread(target=mail.delay, args=[user_id])
+            thread.start()
+            thread.join()
 
         export.apply_async([42], tags={"user": 42})
     """),
     "tenant-not-inherited": example("""
-        from concurrent.futures import ThreadPoolExecutor
+        import gevent
 
         @app.task
         def export(user_id):
-            with ThreadPoolExecutor() as pool:
-                pool.submit(outbox.publish, "export.done", subject=user_id).result()
+            gevent.spawn(mail.delay, user_id).get()
 
         export.apply_async([42], tenant="acme")
     """),

@@ -1,6 +1,5 @@
 """Giving tags to calls, and which other calls inherit them."""
 
-from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
 from enum import StrEnum
@@ -20,6 +19,7 @@ from outbox_core.tasks.sql.rows import SqlRow, encode_calls
 from tests.checks.named import services
 from tests.tasks.steps.releases import OPERATOR
 from tests.tasks.tagging import EIGHT, GIVEN, INHERITED, INVALID, USER, define, documents, entries
+from tests.tasks.thread_ways import in_thread
 
 pytestmark = pytest.mark.promise("T36")
 
@@ -122,11 +122,6 @@ def test_an_async_task_passes_its_tags_on(app, kit):
     parent.apply_async(tags=USER)
     kit.drain_and_run_all()
     assert entries(app)["child"] == {"user=42", "kind=a", "^kind=a"}
-
-
-def in_thread(function):
-    with ThreadPoolExecutor() as pool:
-        pool.submit(function).result()
 
 
 def test_tags_not_inherited_fires_for_a_call_from_a_plain_thread(app, kit):

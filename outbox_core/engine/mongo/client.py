@@ -92,7 +92,7 @@ def _require_listener(address: tuple[str, int]) -> None:
             return
 
 
-_is_compressed = ContextVar("is_compressed", default=False)
+_is_compressed = ContextVar("outbox_is_compressed", default=False)
 
 
 @contextmanager

@@ -7,7 +7,6 @@ import math
 import os
 import threading
 import time
-from contextvars import Context
 from typing import TYPE_CHECKING
 
 from outbox_core.common.background import OutboxThread
@@ -24,7 +23,7 @@ _log = logging.getLogger("outbox.follow")
 
 def start_thread(target: Callable[[], None], name: str) -> None:
     """Start a daemon thread that inherits neither the caller's tenant nor its transaction."""
-    OutboxThread(target=Context().run, args=(target,), name=name, daemon=True).start()
+    OutboxThread(target=target, name=name, daemon=True).start()
 
 
 class SharedThread:

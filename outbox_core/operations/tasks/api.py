@@ -11,6 +11,7 @@ from outbox_core.common.tags import require_tags, tag_entries
 from outbox_core.engine.run.running import tenants_to_search
 from outbox_core.errors import EffectNotFoundError, EventNotFoundError, InvalidInputError
 from outbox_core.operations.api import OperatorMethods
+from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -91,7 +92,7 @@ class TaskOperatorMethods(OperatorMethods):
         times = dead_filter(since=since, until=until)
         tenant_id = self._tenant_id(tenant)
         words = None if search is None else ArgumentSearch(search)
-        ids = [_search(self._effect_id, task_id, tenant_id) for task_id in task_ids]
+        ids = [self._search(self._effect_id, task_id, tenant_id) for task_id in task_ids]
         queues = self._stored_queues(queue)
         scan = TaskScan(
             now=self.store.maintenance.estimated_now(),  # Each read replaces it.
@@ -172,7 +173,7 @@ class TaskOperatorMethods(OperatorMethods):
         A call is also `waiting` while it is in your open transaction, in PostgreSQL, or later in a canvas.
         Raises EffectNotFoundError if it is unknown, and InvalidInputError if several tenants have the id.
         """
-        return _search(self._task, task_id, self._tenant_id(tenant))
+        return self._search(self._task, task_id, self._tenant_id(tenant))
 
     def _task(self, task_id: Id, tenant_id: str | None) -> TaskDetail:
         from outbox_core.operations.tasks.detail import task_detail
@@ -193,7 +194,7 @@ class TaskOperatorMethods(OperatorMethods):
 
         It is cheap enough to poll: it takes one command, or two while the task waits for a called group.
         """
-        return _search(self._progress, task_id, self._tenant_id(tenant))
+        return self._search(self._progress, task_id, self._tenant_id(tenant))
 
     def _progress(self, task_id: Id, tenant_id: str | None) -> TaskProgress:
         from outbox_core.operations.tasks.progress import TaskProgress, task_progress
@@ -249,6 +250,7 @@ class TaskOperatorMethods(OperatorMethods):
         wanted = as_id(any_id)
         store_batched(wanted)
         tenant_id = self._tenant_id(tenant)
+        check_thread_lookup(self.runtime.checks, wanted, tenant)
         for searched in tenants_to_search(wanted, tenant_id) if is_event_id(wanted) else ():
             if view := view_workflow(self.store, self.runtime.limits, wanted, searched):
                 return view
@@ -297,17 +299,17 @@ class TaskOperatorMethods(OperatorMethods):
 
         return current_workers(self.store.workers.all())
 
-
-def _search(read: Callable[[Id, str | None], _T], any_id: Id, tenant_id: str | None) -> _T:
-    """Read a task in the first tenant that has it, of those that the caller may mean. An effect id names its tenant."""
-    task_id = as_id(any_id)
-    errors = []
-    for searched in tenants_to_search(task_id, tenant_id) if is_event_id(task_id) else (tenant_id,):
-        try:
-            return read(any_id, searched)
-        except EffectNotFoundError as error:
-            errors.append(error)
-    raise errors[0]
+    def _search(self, read: Callable[[Id, str | None], _T], any_id: Id, tenant_id: str | None) -> _T:
+        """Read a task in the first of the caller's possible tenants that has it. An effect id names its tenant."""
+        task_id = as_id(any_id)
+        check_thread_lookup(self.runtime.checks, task_id, tenant_id)
+        errors = []
+        for searched in tenants_to_search(task_id, tenant_id) if is_event_id(task_id) else (tenant_id,):
+            try:
+                return read(any_id, searched)
+            except EffectNotFoundError as error:
+                errors.append(error)
+        raise errors[0]
 
 
 def _states(state: str | None, *, with_error: bool, with_step: bool = False) -> tuple[TaskState, ...]:

@@ -9,6 +9,7 @@ import time
 from contextlib import closing
 from typing import TYPE_CHECKING
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.errors import OutboxError, TransientError
 from outbox_core.stores.listening import SharedListener
 from outbox_core.stores.postgres import driver
@@ -51,7 +52,7 @@ class Notifier:
             self._pending.add((transaction_id, tenant_id))
             self._added_at = time.monotonic()
             if not self._running:
-                threading.Thread(target=self._run, name="outbox-notifier", daemon=True).start()
+                OutboxThread(target=self._run, name="outbox-notifier", daemon=True).start()
                 atexit.register(self.close)
                 self._running = True
 

@@ -44,6 +44,7 @@ from outbox_core.tasks.current import NewChord, current_attempt
 from outbox_core.tasks.deadlines import call_unwatched
 from outbox_core.tasks.headers import context_headers, inherited_headers, short_headers
 from outbox_core.tasks.internals import FailureHooks, change_class, is_awaited
+from outbox_core.tasks.origins import inherited_tags
 from outbox_core.tasks.output.streams import next_writer
 from outbox_core.tasks.redis_results import RedisResults, is_redis_backend
 from outbox_core.tasks.sending.block import current_batch
@@ -51,7 +52,7 @@ from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import check_follow_ons
 from outbox_core.tasks.sending.producer import BoundedProducer
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
-from outbox_core.tasks.sending.tags import given_tags, has_tags, inherited_tags
+from outbox_core.tasks.sending.tags import given_tags, has_tags
 from outbox_core.tasks.sending.uncommitted import require_committed
 from outbox_core.tasks.serialization import encode_call, encode_message, require_shallow, without_object_ids
 from outbox_core.tasks.steps.errors import encode_error

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery.canvas import group
 
+from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import as_id
 from outbox_core.common.redaction import REDACTED, redact_arguments
 from outbox_core.common.user_code import catchable, positional_parameters
@@ -50,6 +51,7 @@ from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.steps.sent import restored_result
 from outbox_core.tasks.task import is_durable, remote_task
+from outbox_core.tasks.threads import check_thread_tenant
 from outbox_core.tasks.waits import NotTakenError
 
 if TYPE_CHECKING:
@@ -191,6 +193,8 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
         tenant = options.get("tenant", signature.options.get("tenant"))
         if tenant is None and not isinstance(signature, group):  # A group's members may have different tenants.
             tenant = durable["options"].get("tenant")
+        if tenant is None:
+            check_thread_tenant(checks_of(app), durable["task"], f"task {durable['task']} is called")
         with (
             acting_for(as_id(tenant or current_tenant.get())),
             keeping_own_tags(app, signature, options),

@@ -16,6 +16,7 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.output.model import OutputItem, OutputPage
 from outbox_core.tasks.output.polling import Batch, Cursor, read_batches, read_streams
 from outbox_core.tasks.output.sources import Sources, Wanted
+from outbox_core.tasks.threads import check_thread_lookup
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ class OutputMethods(OutboxBase):
         This also waits for the earlier tasks of its chain or chord, and while MongoDB is unavailable. In `OutboxTest`
         it never waits. Raises EffectNotFoundError if the id is unknown for 10 seconds.
         """
-        return self._follow(_Reader(self, _cursor(task_id, after, tenant)))
+        return self._follow(_Reader(self, _cursor(self, task_id, after, tenant)))
 
     def _follow(self, reader: _Reader) -> Generator[OutputItem, None, None]:
         while not reader.has_ended:
@@ -55,7 +56,7 @@ class OutputMethods(OutboxBase):
 
     def aoutput(self, task_id: Id, after: int = 0, tenant: Id | None = None) -> AsyncGenerator[OutputItem, None]:
         """Like `output`, for `async for`. It does not block the event loop."""
-        return self._afollow(_Reader(self, _cursor(task_id, after, tenant)))
+        return self._afollow(_Reader(self, _cursor(self, task_id, after, tenant)))
 
     async def _afollow(self, reader: _Reader) -> AsyncGenerator[OutputItem, None]:
         while not reader.has_ended:
@@ -91,7 +92,7 @@ class OutputMethods(OutboxBase):
         """
         from outbox_core.engine.mongo.features import UnlessIndexIsPending  # noqa: PLC0415 - it imports the driver
 
-        cursor = _cursor(task_id, 0 if after is None else after, tenant)
+        cursor = _cursor(self, task_id, 0 if after is None else after, tenant)
         _require_number("limit", limit, least=1)
         with suppress(EffectNotFoundError), UnlessIndexIsPending():
             return self._page(cursor, limit, is_last=after is None)
@@ -115,10 +116,11 @@ class OutputMethods(OutboxBase):
         return OutputPage(tuple(items[:limit]), reader.has_ended and len(items) <= limit)
 
 
-def _cursor(task_id: Id, after: int, tenant: Id | None) -> Cursor:
+def _cursor(outbox: OutboxBase, task_id: Id, after: int, tenant: Id | None) -> Cursor:
     require_event_id(as_id(task_id), "task_id")
     _require_number("after", after, least=0)
     tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
+    check_thread_lookup(outbox.runtime.checks, as_id(task_id), tenant)
     store_batched(as_id(task_id))
     return Cursor(Wanted(as_id(task_id), tenant_id, current_tenant.get()), after, is_aligned=after == 0)
 

@@ -9,6 +9,7 @@ import time
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.errors import AccessDeniedError, InvalidInputError
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class Flusher:
 
     def _wake(self, buffer: Buffer) -> None:
         if self._thread is None or not self._thread.is_alive():
-            self._thread = threading.Thread(target=self._run, name="outbox-output", daemon=True)
+            self._thread = OutboxThread(target=self._run, name="outbox-output", daemon=True)
             self._thread.start()
         self._buffers.add(buffer)
         self._has_work.notify()

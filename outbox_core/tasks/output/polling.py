@@ -9,6 +9,7 @@ import time
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.common.background import OutboxThread
 from outbox_core.errors import (
     AccessDeniedError,
     EffectNotFoundError,
@@ -119,7 +120,7 @@ class OutputPoller:
         future: Future[Batch] = Future()
         with self._lock:
             if not self._is_running:
-                threading.Thread(target=self._run, name="outbox-output-readers", daemon=True).start()
+                OutboxThread(target=self._run, name="outbox-output-readers", daemon=True).start()
                 self._is_running = True
             self._waiting[future] = cursor
         return future

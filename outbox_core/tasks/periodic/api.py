@@ -15,6 +15,7 @@ from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sql.rows import is_sql_transaction
+from outbox_core.tasks.threads import check_thread_tenant
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,7 +56,7 @@ class ScheduleMethods(OutboxBase):
         name = require_id(as_id(name), "the schedule's name")
         if not isinstance(signature, dict) or not hasattr(getattr(signature, "app", None), "outbox"):
             raise InvalidInputError(f"schedule {name}: expected the signature of a durable task, such as task.s(1)")
-        tenant_id = _tenant_id(signature["options"].get("tenant") if tenant is None else tenant)
+        tenant_id = self._schedules_tenant(signature["options"].get("tenant") if tenant is None else tenant)
         try:
             definition = signature.app.outbox.tasks.define_schedule(  # type: ignore[attr-defined]
                 name, signature, tenant_id=tenant_id, cron=cron, every=every, zone=timezone, catch_up=catch_up
@@ -71,7 +72,7 @@ class ScheduleMethods(OutboxBase):
         """Remove a schedule, and return whether it existed. The calls that it has stored still run."""
         from outbox_core.tasks.periodic.stored import schedule_key
 
-        tenant_id = _tenant_id(tenant)
+        tenant_id = self._schedules_tenant(tenant)
         key = schedule_key(tenant_id, require_id(as_id(name), "the schedule's name"))
         return self._write_schedule(tenant_id, session, partial(self.store.task_schedules.remove, key))
 
@@ -103,9 +104,10 @@ class ScheduleMethods(OutboxBase):
         deadline = clock.monotonic() + self.runtime.limits.gap_grace.total_seconds()
         return retry_transient(clock, deadline, partial(write, None))
 
-
-def _tenant_id(tenant: Id | None) -> str:
-    return require_id(as_id(current_tenant.get() if tenant is None else tenant), "tenant")
+    def _schedules_tenant(self, tenant: Id | None) -> str:
+        if tenant is None:
+            check_thread_tenant(self.runtime.checks, "", "A schedule is changed")
+        return require_id(as_id(current_tenant.get() if tenant is None else tenant), "tenant")
 
 
 def _mongo_transaction(session: object, outbox: OutboxBase) -> object:

@@ -27,8 +27,8 @@ from outbox_core.tasks.canvas.never_called import store_never_called
 from outbox_core.tasks.canvas.plans import listed
 from outbox_core.tasks.canvas.signatures import inherit_headers
 from outbox_core.tasks.headers import context_headers
+from outbox_core.tasks.origins import acting_for_tags
 from outbox_core.tasks.running.claimed import UNKNOWN, ClaimedTask
-from outbox_core.tasks.sending.tags import acting_for_tags
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

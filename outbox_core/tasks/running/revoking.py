@@ -32,6 +32,7 @@ from outbox_core.tasks.sending.notices import OF_ONE_TENANT, announce_revoked
 from outbox_core.tasks.sending.postponed import limited_waits
 from outbox_core.tasks.steps.outside import should_revoke
 from outbox_core.tasks.task import is_in_memory
+from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -66,6 +67,8 @@ class DurableControl(Control):
         targets = _targets(task_ids)
         of_one_tenant = {one for one, tenant_id in targets if None not in tenants_to_search(one, tenant_id)}
         outbox = self.app.outbox
+        for target in targets:
+            check_thread_lookup(outbox.runtime.checks, *target)
         has_store = outbox._has_store  # noqa: SLF001 - the same package
         withheld = of_one_tenant if has_store else set()  # Until the store has shown that no other tenant has them.
         revoked: list[Revoked] = []

@@ -19,7 +19,6 @@ from outbox_core.engine.model.chunks import MOVED_BYTES
 from outbox_core.engine.model.deadlines import deadline_of
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import MAX_PRIORITY, OrderingKey
-from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadline
 from outbox_core.tasks.canvas.placing import place_of_call
@@ -39,7 +38,6 @@ from outbox_core.tasks.sending.undos import IN_CANVAS, encoded_undo
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, refuse_unique
 from outbox_core.tasks.serialization import encode_call, require_shallow
 from outbox_core.tasks.task import is_durable, outbox_of
-from outbox_core.tasks.threads import active_runs, check_thread_tenant
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -115,8 +113,6 @@ def build_call(
         raise
     except InvalidInputError as error:
         raise InvalidInputError(f"task {task.name}: {error}") from error.__cause__
-    if call.unique and active_runs and (options.get("tenant") or current_tenant.get(None)) is None:
-        check_thread_tenant(checks_of(task.app), task.name, f"task {task.name} is unique, and is called")
     return call
 
 

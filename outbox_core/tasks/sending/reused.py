@@ -7,11 +7,8 @@ from typing import TYPE_CHECKING
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.common.reused_ids import ReusedId
-from outbox_core.engine.model.effect import DEFAULT_TENANT
-from outbox_core.engine.run.running import current_tenant
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.sending.same_arguments import has_first_arguments, has_other_arguments, has_other_schema
-from outbox_core.tasks.threads import active_runs, check_thread_tenant
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -31,10 +28,6 @@ def reused_task_ids(
     Without calls, nothing is read. `decode` is needed to compare arguments that are not JSON.
     """
     dropped = [call for call in calls if not is_built_in(call.bot_id)]
-    for call in dropped:
-        # The first call may be that of another tenant's thread.
-        if active_runs and call.tenant_id == DEFAULT_TENANT and current_tenant.get(None) is None:
-            check_thread_tenant(checks, call.bot_id, f"task {call.bot_id} is called with a task_id that is in use,")
     stored = {}
     for tenant_id in {call.tenant_id for call in dropped}:
         task_ids = [call.task_id for call in dropped if call.tenant_id == tenant_id]

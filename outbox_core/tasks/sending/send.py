@@ -40,6 +40,7 @@ from outbox_core.tasks.internals import (
     wrap_backends,
     wrap_result_revoke,
 )
+from outbox_core.tasks.origins import inherited_tags
 from outbox_core.tasks.results import OutboxBackend, bind_to_tenant, noting_results
 from outbox_core.tasks.sending.broker import Broker
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
@@ -53,12 +54,13 @@ from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError, is_bound_in_redis
 from outbox_core.tasks.sending.selection import is_selected
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
-from outbox_core.tasks.sending.tags import given_tags, inherited_tags, with_sent_tags
+from outbox_core.tasks.sending.tags import given_tags, with_sent_tags
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
-from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
+from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, recorded_tenant, send_once
 from outbox_core.tasks.steps.sent import restored_result
 from outbox_core.tasks.task import calling_task, context_task, is_durable, is_in_memory, outbox_of, remote_task
+from outbox_core.tasks.threads import check_thread_tenant
 from outbox_core.tasks.waits import NotTakenError
 
 if TYPE_CHECKING:
@@ -194,7 +196,7 @@ def _outgoing(
 ) -> Outgoing[Any]:
     """Describe a call that the running task makes."""
     task_id = options.get("task_id")
-    tenant_id = as_id(options.get("tenant") or current_tenant.get())
+    tenant_id = as_id(options.get("tenant") or recorded_tenant())
 
     def restore(recorded: Any) -> Any:
         return restored_result(app, recorded) if recorded else app.AsyncResult(task_id or new_task_id(app))
@@ -273,6 +275,7 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
         args = attempt.prepare_retry(task, args, kwargs, options)
     tenant = options.get("tenant")
     if tenant is None:
+        check_thread_tenant(checks_of(app), task.name, f"task {task.name} is called")
         tenant = current_tenant.get()
     needs_reply = _address_reply(app, task.backend, options)
     if task.name == STORE_RESULT:  # An override of `send_task` may have added the application's.

@@ -8,20 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import OWN_TASKS
-from outbox_core.common.tags import MAX_TAGS, TAGS, read_tags, require_tags, tags_trace, traced_entries
+from outbox_core.common.tags import MAX_TAGS, TAGS, require_tags, tags_trace
 from outbox_core.engine.model.effect import ACCUMULATE, MAP, STARMAP
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.plans import follow_ons, options_of, unfold
 from outbox_core.tasks.canvas.signatures import first_durable, walk
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import is_unread_generator
-from outbox_core.tasks.threads import runs_beside_thread
+from outbox_core.tasks.origins import acting_for_tags, current_origin, inherited_tags
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -36,17 +35,6 @@ SENT_TAGS = "outbox_tags"
 """The header with the tags of a broker message, which asks a worker to store it."""
 
 TOO_MANY_TAGS = f"a call has at most {MAX_TAGS} tags, including those of its caller, its canvas and its task"
-
-acting_for_tags: ContextVar[Mapping[str, str] | None] = ContextVar("outbox_tags", default=None)
-"""The tags that new calls inherit instead of the running task's, as when one of the outbox's tasks calls an undo."""
-
-
-def inherited_tags() -> Mapping[str, str]:
-    """Return the tags that the running task passes on. A batch function is not the run of one call, so it has none."""
-    if (tags := acting_for_tags.get()) is not None:
-        return tags
-    attempt = current_attempt.get()
-    return read_tags(traced_entries(attempt.run.effect.trace)) if attempt else {}
 
 
 def has_tags(task_name: str) -> bool:
@@ -88,7 +76,7 @@ def trace_of_tags(
         declared = _declared_tags(task.app.tasks.get(kwargs["task"]["task"]))
         given |= given_tags(options_of(kwargs["task"]))
     inherited = {} if is_unique else inherited_tags()
-    if not (inherited or given or is_unique) and any(run.run(inherited_tags) for run in runs_beside_thread()):
+    if not (inherited or given or is_unique) and acting_for_tags.get() is None and current_origin().tags:
         problem = f"task {task.name} is called from a thread that lacks the tags of the running task"
         checks_of(task.app).report(Check.TAGS_NOT_INHERITED, task.name, problem)
     tags = {**inherited, **declared, **given}

@@ -6,8 +6,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
+from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.replaying import is_replaying
-from outbox_core.engine.run.running import assigned
+from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.tasks.current import current_attempt, current_step
 from outbox_core.tasks.origins import current_origin
 from outbox_core.tasks.sending.joining import transaction_of
@@ -57,8 +58,15 @@ def send_once(call: Outgoing[_T]) -> _T:
 
 def _attempt_of_thread() -> CurrentAttempt | None:
     """Return the run that has started this thread or its job, unless that run has ended."""
-    run = active_runs.get(current_origin().run) if active_runs else None
+    if not active_runs or (own := current_origin()).is_of_step:
+        return None
+    run = active_runs.get(own.run)
     return run[1].get(current_attempt) if run else None
+
+
+def recorded_tenant() -> str:
+    """Return the tenant in the record of a call that names none. The stored records of threads have the default one."""
+    return current_tenant.get() if current_attempt.get() else DEFAULT_TENANT
 
 
 def should_revoke() -> bool:

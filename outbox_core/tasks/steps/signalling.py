@@ -39,6 +39,7 @@ from outbox_core.tasks.sql.rows import (
 from outbox_core.tasks.steps.delivering import CancelledRecipientError, delivery_call, send_signal
 from outbox_core.tasks.steps.entities import Signature, entity_delivery, entity_key, send_to_entity, target_of
 from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
+from outbox_core.tasks.threads import check_thread_lookup
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
 if TYPE_CHECKING:
@@ -101,6 +102,8 @@ class SignalMethods(OutboxBase):
         text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
         signal = Signal(signal_id, require_name(name, "a signal's name"), text, is_question=is_question)
         tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
+        if isinstance(target, str):
+            check_thread_lookup(runtime.checks, target, tenant)
         if is_replaying():
             return None
         within = transaction_of(session, self)

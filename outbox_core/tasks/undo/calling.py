@@ -10,8 +10,8 @@ from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chords import check_call
 from outbox_core.engine.workflows.store.pages import with_pages
 from outbox_core.errors import DefinitiveError, TransientError
+from outbox_core.tasks.origins import acting_for_tags
 from outbox_core.tasks.running.stopping import revoke_tasks
-from outbox_core.tasks.sending.tags import acting_for_tags
 from outbox_core.tasks.undo.arguments import UndoSignatures
 from outbox_core.tasks.undo.called import have_calls_ended, have_stopped_calls_ended
 

@@ -13,6 +13,7 @@ from outbox_core import ConfigurationError
 from outbox_core.common.system import SystemClock
 from outbox_core.engine.model.cancellation import StopCheck
 from outbox_core.engine.run.running import acting_for
+from tests.tasks import thread_ways
 
 
 def in_thread(function, *args):
@@ -44,7 +45,8 @@ def test_a_thread_is_refused_while_runs_of_two_tenants_overlap(app):
 
     def second(task):
         with pytest.raises(ConfigurationError, match="cannot tell which run has started this thread"):
-            in_thread(lambda: task.tenant)
+            thread_ways.in_thread(lambda: task.tenant)
+        assert in_thread(lambda: task.tenant) == "other"
         return in_thread(copy_context().run, lambda: task.tenant)
 
     assert run("acme", lambda _: in_thread(run, "other", second)) == "other"
