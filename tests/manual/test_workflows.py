@@ -166,7 +166,7 @@ def function_from(code, **names):
 def test_the_handler_in_the_upgrade_notes_sees_the_first_error(app):
     install(app, durable=["guide.*"])
     pay, look_up = Mock(side_effect=ConnectionError), Mock(return_value="paid")
-    body = function_from(example("upgrading.md", "look_up_payment"), pay=pay, look_up_payment=look_up)
+    body = function_from(example("changelog.md", "look_up_payment"), pay=pay, look_up_payment=look_up)
     task = app.task(name="guide.pay", bind=True, shared=False, autoretry_for=(ConnectionError,))(body)
     with OutboxTest(app=app) as test:
         result = task.delay(17)
@@ -194,7 +194,7 @@ self.step.run("ship", ship, order_id)
     with OutboxTest(app=app) as test:
         suspended = fulfil.delay(17)
         test.drain_and_run_all()
-        release = function_from(example("upgrading.md", "read-in-step") + steps, **names)
+        release = function_from(example("changelog.md", "read-in-step") + steps, **names)
         repeated = fulfil.delay(17)
         test.run_for("2d")
         assert (suspended.state, repeated.state, charged, shipped) == ("SUCCESS", "SUCCESS", [17], [17])
