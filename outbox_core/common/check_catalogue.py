@@ -281,8 +281,8 @@ class Check(Enum):
     DUPLICATE_DIFFERS = (
         "duplicate-differs",
         Response.REPORTED,
-        "A call, event or signal is dropped as a duplicate of the one with its id, although its content differs.",
-        "Give each its own id. If the first should win, or they differ only in a timestamp, add the check to `allow`.",
+        "An event or signal with a used id and other content is dropped. A call is kept as failed; its result raises.",
+        "Give each its own id. If the first should win, as when only timestamps differ, allow this check.",
     )
     RESULT_OMITS_CHILDREN = (
         "result-omits-children",

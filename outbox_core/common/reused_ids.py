@@ -9,9 +9,21 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.check_catalogue import Check
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from outbox_core.common.checks import Checks
+
+FIRST_ARGUMENTS = "outbox_first_arguments"
+"""The trace entry with a hash of a call's task and arguments, which a retry or a replacement may change."""
+
+STARTED_BY = "outbox_started_by"
+"""The trace entry with the idempotency key of the `step.call` that has started a call without waiting for it."""
+
+CALLERS_ENTRIES = (FIRST_ARGUMENTS, STARTED_BY)
+"""The entries that a replacement inherits together with the id."""
+
+keeps_dropped: ContextVar[bool] = ContextVar("outbox_keeps_dropped", default=True)
+"""Whether a dropped call with other arguments is kept as failed. It is not if its sender fails, or sends it again."""
 
 _found: ContextVar[list[ReusedId] | None] = ContextVar("outbox_reused_ids", default=None)
 
@@ -47,6 +59,12 @@ class ReusedId(NamedTuple):
         if self.is_in_other_schema:
             detail += " in another Django schema (pass tenant=, or put the schema in the id)"
         return detail
+
+
+def with_callers_entries(trace: Mapping[str, str], replaced: Mapping[str, str]) -> dict[str, str]:
+    """Return the trace of a replacement with the `CALLERS_ENTRIES` of the `replaced` call, instead of its own."""
+    own = {name: value for name, value in trace.items() if name not in CALLERS_ENTRIES}
+    return own | {name: replaced[name] for name in CALLERS_ENTRIES if name in replaced}
 
 
 @contextmanager

@@ -15,7 +15,9 @@ from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.tasks.internals import is_awaited, keep_result, unproxied
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.sending.block import current_batch
+from outbox_core.tasks.sending.confirming import confirmed
 from outbox_core.tasks.sending.joining import transaction_of
+from outbox_core.tasks.sending.watches import watch_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -56,11 +58,21 @@ async def _wait(own: Sequence[Any], earlier: Sequence[Any], interval: float, *, 
     async with aclosing(_backend_of(own[0]).aget_many(by_id, interval)) as ready:  # type: ignore[type-var]
         async for task_id, meta in ready:
             for one in by_id[task_id]:
-                keep_result(one, dict(meta))
+                while not await _keep(one, meta):  # noqa: ASYNC110 - an earlier task of its canvas is polled
+                    await asyncio.sleep(interval)
                 one.maybe_throw(propagate=propagate)
             missing.discard(task_id)
             if not missing:
                 return
+
+
+async def _keep(result: Any, meta: Any) -> bool:
+    """Give a result a final state, and return whether it has taken it."""
+    if watch_of(result).call:  # It reads MongoDB.
+        await asyncio.to_thread(keep_result, result, dict(meta))
+    else:
+        keep_result(result, dict(meta))
+    return not _is_pending(result)
 
 
 async def astate(result: Any) -> str:
@@ -72,6 +84,9 @@ async def astate(result: Any) -> str:
     members = list(_members(result))
     pending = list(filter(_is_pending, members))
     metas = await _backend_of(pending[0]).aread_results(one.id for one in pending) if pending else {}
+    for one in pending:
+        if watch_of(one).call:
+            metas[as_id(one.id)] = await asyncio.to_thread(confirmed, one, metas[as_id(one.id)])
     found = {metas[as_id(one.id)]["status"] if _is_pending(one) else one.state for one in members}
     if not isinstance(result, ResultSet) or found == {states.PENDING}:
         return str(found.pop())

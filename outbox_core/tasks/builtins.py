@@ -41,11 +41,14 @@ from kombu.exceptions import OperationalError
 from outbox_core.common.ids import task_bot_id, task_key
 from outbox_core.common.limits import DONE_TTL, RUN_TTL, SHORTEST_RETENTION
 from outbox_core.common.redaction import hidden_values
+from outbox_core.common.tags import only_tags
+from outbox_core.engine.keys.named import Named
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.chunks import Chunk, is_large, unpacked
 from outbox_core.engine.model.effect import (
     ACCUMULATE,
+    DISCARDED_CALL,
     FAIL_CANVAS,
     MAP,
     PUBLISH,
@@ -361,11 +364,11 @@ def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> 
     self.attempt.hidden = hidden_values(request.args or (), request.kwargs, parameters_of(call))  # For its error.
     meta: dict[str, Any] = {}
     is_taken = last_error == id_taken(task_id)
+    run, outbox = self.attempt.run, self.app.outbox
+    dropped = [] if last_error.startswith(REFUSED_OUTCOME) else [_discarded_call(run, task_id, bot_id)]
+    reused_ids = reused_task_ids(outbox.store, run.runtime.checks, dropped, None, outbox.tasks.decode)
     if is_taken and not (request.chain or request.callbacks):
-        run = self.attempt.run
-        dropped = NewTask(tenant_id=run.effect.tenant_id, task_id=task_id, bot_id=bot_id, message=run.call.message)
-        outbox = self.app.outbox
-        for reused in reused_task_ids(outbox.store, run.runtime.checks, [dropped], None, outbox.tasks.decode):
+        for reused in reused_ids:
             reused.fail(run.runtime.checks)
         return  # Nothing follows it, so the stored task stands for it.
     with suppress(Exception):  # The backend may be down or disabled.
@@ -381,6 +384,21 @@ def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> 
     inherit_headers(request.errbacks, headers)
     with self.attempt.following(headers), inline_error_links(self.app, request.errbacks, self.request.id, headers):
         task.backend.mark_as_failure(result_id, error, meta.get("traceback"), request=request, store_result=store)
+
+
+def _discarded_call(run: ClaimedTask, task_id: str, bot_id: str) -> NewTask:
+    """Return the call for which the running call of `FAIL_CANVAS` was stored. A worker computes its keys."""
+    effect = run.effect
+    request = {name: value for name, value in json.loads(run.call.message).items() if name != DISCARDED_CALL}
+    return NewTask(
+        tenant_id=effect.tenant_id,
+        task_id=task_id,
+        bot_id=bot_id,
+        message=json.dumps(request, separators=(",", ":")),
+        queue=effect.queue.name,
+        named=Named(),
+        trace=only_tags(effect.trace),
+    )
 
 
 def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[str, Any]) -> None:

@@ -295,6 +295,21 @@ def wrap_result_revoke(wrap: Callable[[Callable[..., Any]], Callable[..., Any]])
 
 
 @cache
+def filter_result_states(accept: Callable[[Any, Any], Any]) -> None:
+    """Pass each result, and each state that its backend gives it, to a function that returns the state to use.
+
+    Code that does not import Celery gives a result its state with the new method `outbox_set_state`.
+    """
+    original = AsyncResult._maybe_set_cache
+
+    @wraps(original)
+    def set_state(self: Any, meta: Any) -> Any:
+        return original(self, accept(self, meta))
+
+    AsyncResult._maybe_set_cache = AsyncResult.outbox_set_state = set_state
+
+
+@cache
 def extend_current_task(running: Callable[[], Any]) -> None:
     """Let `celery.current_task` fall back to the task that `running` returns. Celery keeps it for each thread."""
     stack = _state._task_stack

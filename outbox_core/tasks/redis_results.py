@@ -12,27 +12,25 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
-from weakref import WeakValueDictionary
 
 from celery import states
 from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
-from outbox_core.common.ids import RANDOM_UUID
 from outbox_core.common.process import PerProcess
-from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.engine.workflows.ending import WRITE_RESULT
-from outbox_core.errors import InvalidInputError, OutboxError
+from outbox_core.errors import OutboxError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.deadlines import Deadline, call_unwatched, deadline_s
-from outbox_core.tasks.internals import forget_read_states, has_own_redis_commands, redis_client
+from outbox_core.tasks.internals import has_own_redis_commands, redis_client
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import RANK, build_call
 from outbox_core.tasks.sending.postponed import may_postpone, own_queue, store_postponed
 from outbox_core.tasks.sending.stored_calls import canvas_of
+from outbox_core.tasks.shared_ids import TENANT, writing_tenant
 from outbox_core.tasks.waits import NoAnswerError, NotTakenError, reason_of
 
 if TYPE_CHECKING:
@@ -48,7 +46,6 @@ _T = TypeVar("_T")
 _logger = logging.getLogger("outbox.results")
 
 STORED_AT = "outbox_stored_at"
-_TENANT = "outbox_tenant"
 FIRST_RETRY_S = 4
 _BEFORE_EVERY_PRIORITY = -256
 _MAX_CONNECTIONS = 2**31
@@ -117,6 +114,11 @@ class _Server:
 class RedisResults(Backend):
     """Mixed into the class of a Redis backend. Only the app's own backend defers its writes."""
 
+    @property
+    def marks_traceback(self) -> bool:
+        """Whether `encode` does not mark the result with its tenant."""
+        return _operation.get().write is None
+
     def call_with_deadline(self, function: Callable[[], _T]) -> _T:
         """Call a function that uses Celery's connections, in another thread. Raises its error or OperationalError.
 
@@ -175,38 +177,9 @@ class RedisResults(Backend):
         if write is not None and isinstance(data, dict):
             name = "date_done" if write.state in states.READY_STATES else STORED_AT
             data = {**data, name: write.at.astimezone(self.app.timezone).isoformat()}
-            is_chosen = not RANDOM_UUID.fullmatch(str(data.get("task_id")))
-            if is_chosen and current_attempt.get() and current_tenant.get() != DEFAULT_TENANT:
-                data[_TENANT] = current_tenant.get()
+            if tenant_id := writing_tenant(data.get("task_id")):
+                data[TENANT] = tenant_id
         return super().encode(data)
-
-    @cached_property
-    def _bound_results(self) -> WeakValueDictionary[str, Any]:
-        """The results that `bind_to_tenant` has given a tenant, by id."""
-        return WeakValueDictionary()
-
-    def note_bound(self, result: Any) -> None:
-        """Read a result's id on behalf of its tenant, and forget the states that were read for another."""
-        self._bound_results[str(result.id)] = result
-        forget_read_states(self, result.id)
-
-    def meta_from_decoded(self, meta: Any) -> Any:
-        """Withhold the state of a call from a reader who may mean another tenant's call of that id.
-
-        Redis has one key for each id. An error is returned as a failure, because a wait also decodes others' results.
-        """
-        task_id, writer = str(meta.get("task_id")), meta.pop(_TENANT, None)
-        reader = current_tenant.get()
-        meant = {reader, getattr(self._bound_results.get(task_id), "outbox_tenant", reader)}
-        if writer or (meant != {DEFAULT_TENANT} and not RANDOM_UUID.fullmatch(task_id)):
-            owners = {writer, *(row.tenant_id for row in self.app.outbox.store.results.tasks([task_id], None))}
-            if len(owners - {None}) > 1 or (writer and reader not in {writer, DEFAULT_TENANT}):
-                error = InvalidInputError(
-                    f"another tenant has a task {task_id}, and Redis keeps one result for each id; "
-                    'put the tenant in the id, or use the result backend "outbox"'
-                )
-                return {"task_id": task_id, "status": states.FAILURE, "result": error, "traceback": None}
-        return super().meta_from_decoded(meta)
 
     def get(self, key: Any) -> Any:
         """Return a value. A task that reads a result waits for Redis, as in Celery."""

@@ -467,14 +467,14 @@ def bind_to_tenant(result: Any, tenant_id: str) -> None:
 
 def bind_to_tenants(result: Any, tenants: Mapping[str, str]) -> None:
     """Apply `bind_to_tenant` to a result, its members and its parents, given the tenants by task id."""
-    for one in _task_results(result) if tenants else ():
+    for one in task_results(result) if tenants else ():
         if tenant_id := tenants.get(as_id(one.id)):
             bind_to_tenant(one, tenant_id)
 
 
 def bound_tenants(result: Any) -> dict[str, str]:
     """Return what `bind_to_tenants` needs to restore a result from `as_tuple`, which keeps only ids."""
-    bound = (one for one in _task_results(result) if hasattr(one, "outbox_tenant"))
+    bound = (one for one in task_results(result) if hasattr(one, "outbox_tenant"))
     return {as_id(one.id): one.outbox_tenant for one in bound if not RANDOM_UUID.fullmatch(as_id(one.id))}
 
 
@@ -488,7 +488,8 @@ def tenants_of_chosen_ids(calls: Sequence[NewTask]) -> dict[str, str]:
     return {task_id: tenants.pop() for task_id, tenants in owners.items() if len(tenants) == 1}
 
 
-def _task_results(result: Any) -> Iterator[Any]:
+def task_results(result: Any) -> Iterator[Any]:
+    """Yield the result of each task among a result, its members and its parents."""
     remaining = [result]
     seen = set()  # The members of a group may share a parent.
     while remaining:

@@ -556,6 +556,8 @@ class NewTask:
     """The encoded signature of the undo that it has from the start."""
     lasting_permit: LastingPermit | None = None
     """The permit that it takes over from the call that it replaces or undoes."""
+    error: str = ""
+    """Why it is stored as failed, without having run. It takes its ordering key only if an operator retries it."""
 
     def __post_init__(self) -> None:
         if is_large(self.message):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import require_own, task_key
 from outbox_core.common.payload import json_bytes
+from outbox_core.common.reused_ids import CALLERS_ENTRIES, with_callers_entries
 from outbox_core.common.tags import TAGS, continued_tags
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.engine.keys.store.named_mongo import NamedCalls
@@ -154,6 +155,7 @@ class MongoEffectStore(
         fields = ["tenant_id", *_KEPT_OF_KEY, "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
         fields += ["bot_id", "origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS]
         fields += [OVERDUE, TAGS, *STREAM_FIELDS, "updated_at", "replaced_calls"]
+        fields += [f"trace.{name}" for name in CALLERS_ENTRIES]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
@@ -168,6 +170,7 @@ class MongoEffectStore(
                 successor |= continued_tags(old, document)
                 successor |= continued_stream(old, successor)
                 successor |= continued_retention(old, successor)
+                successor["trace"] = with_callers_entries(successor["trace"], old.get("trace") or {})
                 if task.keeps_key:
                     successor |= {name: old[name] for name in _KEPT_OF_KEY if name in old} | {"key_held": True}
                 if old.get("origin"):

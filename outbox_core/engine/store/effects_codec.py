@@ -275,6 +275,8 @@ def _cause_fields(task: NewTask) -> dict[str, Any]:
         fields["matched_at"] = task.matched_at
     if task.copy_of:
         fields["copy_of"] = task.copy_of._asdict()
+    if task.error:
+        fields |= {"state": State.FAILED.value, "last_error": task.error, "error_class": "InvalidInputError"}
     return fields
 
 

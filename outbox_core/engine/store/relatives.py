@@ -10,6 +10,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key, task_key
+from outbox_core.common.reused_ids import CALLERS_ENTRIES
 from outbox_core.common.tags import TAGS
 from outbox_core.engine.limits.lasting import LASTING_PERMIT
 from outbox_core.engine.model import states
@@ -77,8 +78,8 @@ _FIELDS = [
     LASTING_PERMIT,
     TAGS,
 ]
-_MESSAGE_FIELDS = ["message", "retries", "debounce_key", "history.edge"]
-"""A call, and the fields that show whether its arguments may have been replaced."""
+_MESSAGE_FIELDS = ["message", "retries", "debounce_key", "history.edge", *(f"trace.{name}" for name in CALLERS_ENTRIES)]
+"""A call, and the fields that show who has made it and whether its arguments may have been replaced."""
 
 _UNFINISHED = {"state": {"$in": [state.value for state in UNFINISHED]}}
 _REVOKE_ROUNDS = 3

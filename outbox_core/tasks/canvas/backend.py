@@ -47,19 +47,23 @@ from outbox_core.tasks.internals import FailureHooks, change_class, is_awaited
 from outbox_core.tasks.origins import inherited_tags
 from outbox_core.tasks.output.streams import next_writer
 from outbox_core.tasks.redis_results import RedisResults, is_redis_backend
+from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import check_follow_ons
+from outbox_core.tasks.sending.confirming import confirmed, waiting_for
 from outbox_core.tasks.sending.producer import BoundedProducer
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.tags import given_tags, has_tags
 from outbox_core.tasks.sending.uncommitted import require_committed
+from outbox_core.tasks.sending.watches import failure_of, watch_of
 from outbox_core.tasks.serialization import encode_call, encode_message, require_shallow, without_object_ids
+from outbox_core.tasks.shared_ids import TenantGuard
 from outbox_core.tasks.steps.errors import encode_error
 from outbox_core.tasks.task import calling_task, is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from contextlib import AbstractContextManager
 
     from outbox_core.engine.model.chunks import Encoded
@@ -159,12 +163,15 @@ class DurableBackend(FailureHooks):
         """Wait for a group's results, which its canvas may not have subscribed to."""
         _require_stored(result)
         self._subscribe(result.results)
-        return super().iter_native(result, *args, **options)
+        metas = super().iter_native(result, *args, **options)
+        watched = {one.id: one for one in result.results if watch_of(one).call or watch_of(one).error}
+        return _confirming(watched, metas, args[0] if args else options.get("timeout")) if watched else metas
 
     def wait_for_pending(self, result: Any, *args: Any, **options: Any) -> Any:
         """Wait for a result, unless its call cannot start while this thread waits."""
         _require_stored(result)
-        return super().wait_for_pending(result, *args, **options)
+        with waiting_for([result], options.get("timeout")):
+            return super().wait_for_pending(result, *args, **options)
 
     def _subscribe(self, results: Iterable[Any]) -> None:
         for result in results:
@@ -342,6 +349,16 @@ def _require_stored(result: Any) -> None:
     require_committed(task_ids(_shape([result])), result.ready)
 
 
+def _confirming(watched: Mapping[Any, Any], metas: Iterable[tuple[Any, Any]], timeout: float | None) -> Iterator[Any]:
+    """Yield the states of a group's members, which a backend reads by id. Those that were dropped fail at once."""
+    dropped = {task_id: failure_of(one) for task_id, one in watched.items() if watch_of(one).error}
+    yield from dropped.items()
+    with waiting_for(watched.values(), timeout):
+        for task_id, meta in metas:
+            if task_id not in dropped:
+                yield task_id, confirmed(watched.get(task_id), meta)
+
+
 def _hidden_in_ordinary_call(app: Any) -> list[str]:
     """Return the values of the running ordinary task's secret arguments."""
     task = calling_task(app)
@@ -373,5 +390,9 @@ def extend_backend(backend: Any) -> Any:
 
 @cache
 def _durable_class(cls: type, *, has_outbox: bool) -> type:
-    mixins = (RedisResults, DurableBackend) if has_outbox and is_redis_backend(cls) else (DurableBackend,)
+    mixins: list[type] = [DurableBackend]
+    if has_outbox and is_redis_backend(cls):
+        mixins.insert(0, RedisResults)
+    if has_outbox and not issubclass(cls, OutboxBackend):
+        mixins.append(TenantGuard)
     return type(cls.__name__, (*mixins, cls), {"__module__": cls.__module__})

@@ -34,6 +34,7 @@ from outbox_core.tasks.canvas.tags import (
     with_canvas_tags,
     with_tagged_parts,
 )
+from outbox_core.tasks.canvas.watching import watch_canvas
 from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fit
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
 from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas, wrap_canvas_options, wrap_canvas_parts
@@ -202,6 +203,7 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
         ):
             result = send()
             bind_to_tenants(result, tenants_of_chosen_ids(canvas.calls))
+            watch_canvas(result, signature, canvas.calls)
             return result
 
     return apply

@@ -23,6 +23,7 @@ from outbox_core.tasks.sending.calls import IS_SENT, build_call
 from outbox_core.tasks.sending.publishing import Publication, argument_reprs
 from outbox_core.tasks.sending.reused import compare_duplicate
 from outbox_core.tasks.sending.routing import own_router
+from outbox_core.tasks.sending.same_arguments import with_first_arguments
 from outbox_core.tasks.sending.send import copies_results
 from outbox_core.tasks.sending.tags import SENT_TAGS
 from outbox_core.tasks.serialization import decode_message
@@ -88,7 +89,7 @@ def _reason_to_run(app: Any, call: NewTask, stored: StoredEffect) -> str:
     if _is_in_other_canvas(call, stored):
         return "a call in another canvas has its id"
     checks = checks_of(app)
-    reused = compare_duplicate(app.outbox.store, checks, call, stored, app.outbox.tasks.decode)
+    reused = compare_duplicate(app.outbox.store, checks, call, stored, None, app.outbox.tasks.decode)
     return "a call of another task or Django schema has its id" if reused and reused.is_refused(checks) else ""
 
 
@@ -121,7 +122,8 @@ def _call(app: Any, message: Received) -> NewTask:
         call = replace(call, named=Named(may_merge=may_merge))
     if call.unique:
         call = replace(call, unique=replace(call.unique, copies_result=copies_results(task, options)))
-    return replace(call, relayed=True)  # As after a SQL transaction, its sender has an id, and may have revoked it.
+    # As after a SQL transaction, its sender has an id, and may have revoked it.
+    return replace(with_first_arguments(call), relayed=True)
 
 
 def _own_reprs(app: Any, fields: dict[str, Any]) -> dict[str, str]:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 import pickle
+from dataclasses import replace
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.django_schemas import SCHEMA_HEADER, have_other_schemas
+from outbox_core.common.ids import RANDOM_UUID, is_built_in
+from outbox_core.common.reused_ids import FIRST_ARGUMENTS
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.call_messages import ENCODED, read_message
-from outbox_core.engine.model.chunks import chunk_ids, is_large, joined
+from outbox_core.engine.model.chunks import LARGE, OUTLINED_ARGS, chunk_ids, is_large, joined
 from outbox_core.engine.model.states import REPLAY, RERUN
 from outbox_core.tasks.display import PARAMETERS
 
@@ -23,13 +27,36 @@ if TYPE_CHECKING:
     Decode = Callable[[str], Mapping[str, Any]]
 
 
-def has_first_arguments(task: StoredEffect) -> bool:
-    """Return whether a stored call certainly still has the arguments with which it was made.
+def arguments_digest(call: NewTask) -> str:
+    """Return a hash of a call's task and arguments. Equal ones may have other hashes, unless they are small JSON."""
+    request = json.loads(call.message)
+    if ENCODED in request or LARGE in request:
+        arguments: object = [request.get(name) for name in (ENCODED, LARGE, OUTLINED_ARGS, "kwargs")]
+    else:
+        arguments = _by_name(request, request.get(PARAMETERS, ()))
+    return sha256(json.dumps([call.bot_id, arguments], sort_keys=True).encode()).hexdigest()[:16]
 
-    A retry may have replaced them, and an operator's retry resets the count of retries.
-    """
-    was_restarted = any(entry.edge in {REPLAY.name, RERUN.name} for entry in task.history)
-    return not (task.retries or was_restarted or task.debounce_key or task.is_erased)
+
+def with_first_arguments(call: NewTask) -> NewTask:
+    """Record the hash of a call whose id may be used again. The random id of a task in a canvas is not."""
+    is_random = (call.place or call.members) and RANDOM_UUID.fullmatch(call.task_id)
+    if not call.may_exist or is_random or call.retries or FIRST_ARGUMENTS in call.trace or is_built_in(call.bot_id):
+        return call
+    return replace(call, trace={**call.trace, FIRST_ARGUMENTS: arguments_digest(call)})
+
+
+def is_other_call(store: Store, call: NewTask, stored: StoredEffect, decode: Decode | None) -> bool:
+    """Return whether a call has other arguments than those with which the stored call of its id was made."""
+    first = stored.trace_entry(FIRST_ARGUMENTS)
+    if stored.is_erased or stored.debounce_key or first == arguments_digest(call):
+        return False
+    if (stored.is_replacement or stored.replaced_by) and read_message(call.message).get("replaced_task_nesting"):
+        return False  # It is that call's own replacement.
+    if stored.is_replacement:
+        return bool(first) and ENCODED not in call.message  # Encryption gives equal arguments different texts.
+    # A retry may have replaced the arguments, and an operator's retry resets the count of retries.
+    was_retried = stored.retries or any(entry.edge in {REPLAY.name, RERUN.name} for entry in stored.history)
+    return bool(first or not was_retried) and has_other_arguments(store, call, stored.message, decode)
 
 
 def has_other_arguments(store: Store, call: NewTask, first_message: str, decode: Decode | None = None) -> bool:

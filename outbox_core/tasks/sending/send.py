@@ -35,6 +35,7 @@ from outbox_core.tasks.internals import (
     default_options,
     divert_send_task,
     extend_current_task,
+    filter_result_states,
     on_finalize,
     publisher,
     wrap_backends,
@@ -44,6 +45,7 @@ from outbox_core.tasks.origins import inherited_tags
 from outbox_core.tasks.results import OutboxBackend, bind_to_tenant, noting_results
 from outbox_core.tasks.sending.broker import Broker
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
+from outbox_core.tasks.sending.confirming import confirmed
 from outbox_core.tasks.sending.deferring import note_call
 from outbox_core.tasks.sending.joining import is_in_transaction
 from outbox_core.tasks.sending.misspelt import check_call_options
@@ -56,6 +58,7 @@ from outbox_core.tasks.sending.selection import is_selected
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.tags import given_tags, with_sent_tags
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
+from outbox_core.tasks.sending.watches import watch
 from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, recorded_tenant, send_once
 from outbox_core.tasks.steps.sent import restored_result
@@ -86,6 +89,7 @@ def extend_sending(app: Any) -> None:
     add_attributes(StepAttribute())
     add_async_methods(RESULT_METHODS, SIGNATURE_METHODS)
     wrap_result_revoke(noting_results)
+    filter_result_states(confirmed)
     extend_current_task(context_task)
     on_finalize(app, partial(register_builtins, app))
 
@@ -300,6 +304,7 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     result.duplicate = False
     if call.unique or call.may_exist:
         call = expect_merge(result, call)
+        watch(result, call, compares=call.may_exist)
     sends_event = app.conf.task_send_sent_event and not task.name.startswith("outbox.")
     with limited_waits(app) if needs_reply or sends_event else nullcontext():
         if needs_reply:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.tasks.current import Canvas, current_attempt, current_canvas
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.publish_errors import failing_as_publish
+from outbox_core.tasks.sending.same_arguments import with_first_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -31,6 +32,7 @@ def store_calls(app: Any, calls: Sequence[NewTask], session: object = None) -> f
         canvas.calls += calls
         canvas.size += sum(len(call.message) for call in calls)
         return None
+    calls = list(map(with_first_arguments, calls))
     attempt = current_attempt.get()
     if attempt is not None and session is None:
         calls = [call for call in calls if not attempt.capture(call)]

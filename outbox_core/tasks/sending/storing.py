@@ -22,9 +22,11 @@ from outbox_core.errors import (
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.running.stopping import end_own_revoked
+from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.staged_calls import confirm_results
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
 from outbox_core.tasks.sending.unique import resolve_results
+from outbox_core.tasks.sending.watches import note_written
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -78,6 +80,12 @@ def _resolve(
 ) -> Callable[[], None] | None:
     """Complete the results. Returns what must be called after the commit, if any id is only expected."""
     results = resolve_results(tasks, stored.merged, duplicates)
+    for task in tasks:
+        note_written(task, is_duplicate=task.task_id in stored.duplicates)
+    if duplicates is None:  # The caller will not compare them, but an earlier try need not have stored them.
+        dropped = [task for task in tasks if task.may_exist and task.task_id in stored.duplicates]
+        for reused in reused_task_ids(store, runtime.checks, dropped, None, getattr(runtime.tasks, "decode", None)):
+            reused.fail(runtime.checks)
     expecting = [task for task in tasks if task.task_id in stored.expected and task.task_id in results]
     return partial(confirm_results, store, runtime, expecting, results) if expecting else None
 
@@ -148,7 +156,7 @@ def _enqueue_with_retries(
     stored = retry_transient(runtime.clock, deadline, write)
     hint_tasks(runtime.hints, tasks, stored.at)
     duplicates = _known_duplicates(stored, tries)
-    resolve_results(tasks, stored.merged, duplicates)
+    _resolve(store, runtime, tasks, stored, duplicates)
     return duplicates
 
 

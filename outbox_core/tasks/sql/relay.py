@@ -39,7 +39,7 @@ from outbox_core.errors import (
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
 from outbox_core.tasks.sending.reused import reused_task_ids
-from outbox_core.tasks.sending.same_arguments import has_other_arguments, has_other_schema
+from outbox_core.tasks.sending.same_arguments import arguments_digest, has_other_schema
 from outbox_core.tasks.sending.storing import enqueue_tasks, is_current
 from outbox_core.tasks.sending.uncommitted import MadeCall, recent_calls
 from outbox_core.tasks.sql.holding import Hold, LockLostError
@@ -241,7 +241,7 @@ def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow], hold: Hol
     tenant = store.tenant(DEFAULT_TENANT)
     if hold is not None:
         tenant = replace(tenant, transactions=cast("Transactions", hold))  # Only `begin` is used.
-    for contents in _transactions(store, list(_contents(store, rows))):
+    for contents in _transactions(list(_contents(store, rows))):
         write = partial(_write, store, runtime, contents)
         try:
             with open_transaction(tenant, runtime) as opened:
@@ -304,7 +304,7 @@ def _keep_chunks(store: Store, row: SqlRow) -> None:
             effects.store_chunks([Chunk(*item) for item in effects.chunks(ids).items()], RUN_TTL)
 
 
-def _transactions(store: Store, contents: Sequence[Content]) -> Iterator[list[Content]]:
+def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:
     """Divide rows among transactions, usually one. A repeated call adds nothing, but fails a chord that has it."""
     together: list[Content] = []
     seen: dict[tuple[str, str], NewTask] = {}
@@ -318,7 +318,7 @@ def _transactions(store: Store, contents: Sequence[Content]) -> Iterator[list[Co
         elif isinstance(content, list):
             calls = {(task.tenant_id, task.task_id): task for task in content}
             if not seen.keys().isdisjoint(calls):
-                is_repeated = all(_repeats(store, task, seen.get(key)) for key, task in calls.items())
+                is_repeated = all(_repeats(task, seen.get(key)) for key, task in calls.items())
                 if is_repeated and not any(task.members or task.chord_write for task in content):
                     continue
                 yield together
@@ -329,10 +329,10 @@ def _transactions(store: Store, contents: Sequence[Content]) -> Iterator[list[Co
         yield together
 
 
-def _repeats(store: Store, call: NewTask, first: NewTask | None) -> bool:
+def _repeats(call: NewTask, first: NewTask | None) -> bool:
     if first is None or first.bot_id != call.bot_id:
         return False
-    return not (has_other_arguments(store, call, first.message) or has_other_schema(call, first.message))
+    return arguments_digest(call) == arguments_digest(first) and not has_other_schema(call, first.message)
 
 
 def _write(
@@ -351,7 +351,8 @@ def _write(
         if calls:  # One of them may be the signal's recipient.
             stored = enqueue_relayed(store, runtime, calls, opened)
             dropped = [call for call in calls if call.task_id in stored.duplicates]
-            for reused in reused_task_ids(store, runtime.checks, dropped, opened):
+            decode = getattr(runtime.tasks, "decode", None)  # An outbox without an app has none.
+            for reused in reused_task_ids(store, runtime.checks, dropped, opened, decode):
                 reused.fail(runtime.checks)
             new = [call for call in calls if call.task_id not in stored.duplicates]
             added += [(call, stored.merged.get(call.task_id, call.task_id)) for call in new]

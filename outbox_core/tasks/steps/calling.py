@@ -7,17 +7,25 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from outbox_core.common.ids import as_id
+from outbox_core.common.reused_ids import STARTED_BY, keeps_dropped
+from outbox_core.engine.model.causes import current_cause
+from outbox_core.engine.model.effect import id_taken
 from outbox_core.engine.model.outcomes import Postponed, Suspended
-from outbox_core.engine.run.running import current_tenant
+from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.engine.workflows.chords import task_ids
 from outbox_core.engine.workflows.steps import StepKind, Wait, wait_target
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.canvas.signatures import walk
+from outbox_core.tasks.results import task_results
+from outbox_core.tasks.sending.watches import watch_of
 from outbox_core.tasks.steps.call_retries import restart_call
 from outbox_core.tasks.steps.calls import build_call, is_empty, require_durable, start_call
 from outbox_core.tasks.steps.eager import EagerLog
 from outbox_core.tasks.steps.outcomes import eager_outcomes, eager_result, encode_outcomes
 from outbox_core.tasks.steps.transactions import transact
 from outbox_core.tasks.steps.waits import FOREVER
+from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import StoredStep
@@ -57,13 +65,36 @@ def _start_alone(log: StepLog | EagerLog, step: StoredStep, signature: Any, *, p
         with log.running(step):
             return signature.clone().apply().id
     if not step.has_result:
+        send = partial(_send_alone, log, step, signature)
         step = transact(
-            log,
-            step,
-            lambda _: log.with_value(step, signature.clone().apply_async().id),
-            is_quick=not signature.subtask_type,
+            log, step, lambda opened: log.with_value(step, send(opened)), is_quick=not signature.subtask_type
         )
     return log.result(step)
+
+
+def _send_alone(log: StepLog, step: StoredStep, signature: Any, opened: OutboxTransaction) -> Any:
+    """Store an independent call, and return its id. Raises InvalidInputError if its id keeps it from running.
+
+    An unfinished call with equal arguments does the same work. A step that an operator repeats finds its own call.
+    """
+    if not any("task_id" in one["options"] for one in walk(signature)):
+        return signature.clone().apply_async().id
+    own_key = log.task.step.idempotency_key
+    with assigned(current_cause, {**current_cause.get(), STARTED_BY: own_key}), assigned(keeps_dropped, False):
+        result = signature.clone().apply_async()
+    for one in task_results(result):
+        watched = watch_of(one)
+        if not (watched.is_duplicate or hasattr(one, "outbox_tenant")):
+            continue
+        effects = outbox_of(log.task).tenant(getattr(one, "outbox_tenant", current_tenant.get())).effects
+        for stored in effects.relatives([as_id(one.id)], opened.transaction, with_message=True):
+            is_live = (stored.is_unfinished or stored.is_continued) and not stored.is_revoked
+            if (watched.error or not is_live) and stored.trace_entry(STARTED_BY) != own_key:
+                raise InvalidInputError(
+                    f"step {step.label!r} cannot start task {stored.name}, because {id_taken(one.id)}; remove the "
+                    'task_id, and to run one call at a time, give the task a unique_key and unique_until="finished"'
+                )
+    return result.id
 
 
 def _start(log: StepLog, step: StoredStep, signature: Any) -> StoredStep:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from celery.canvas import Signature, chord, chunks, group, maybe_signature
 
 from outbox_core.common.ids import is_built_in, task_key
+from outbox_core.common.reused_ids import keeps_dropped
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
@@ -103,6 +104,7 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     repeats = workflow is not None and any(failed.key == step.key for failed in workflow.set_aside)
     with (
         sharing_stream(effect, positions, repeats=repeats),
+        assigned(keeps_dropped, False),
         collected(task.app, effect.queue.name, follows=True),
     ):
         result = chord(header, body, app=task.app).apply_async()

@@ -31,6 +31,7 @@ from outbox_core.common.user_code import catchable
 from outbox_core.errors import DefinitiveError
 from outbox_core.tasks.results import bind_to_tenants, bound_tenants
 from outbox_core.tasks.sending.block import current_batch
+from outbox_core.tasks.sending.watches import mark_result, watch_of
 from outbox_core.tasks.steps.arguments import short_hash
 
 if TYPE_CHECKING:
@@ -117,16 +118,19 @@ def _content(value: object) -> Any:
 
 def _as_json(result: Any) -> str:
     if isinstance(result, ResultBase):
-        result = [result.as_tuple(), bound_tenants(result), getattr(result, "duplicate", None)]
+        duplicate = watch_of(result).error or getattr(result, "duplicate", None)
+        result = [result.as_tuple(), bound_tenants(result), duplicate]
     return json.dumps(result, default=astuple, separators=(",", ":"))
 
 
 def restored_result(app: Any, recorded: Any) -> Any:
     """Return the `AsyncResult` or `GroupResult` that a record stands for."""
-    ids, tenants, is_duplicate = recorded
+    ids, tenants, duplicate = recorded
     result = result_from_tuple(ids, app)
     bind_to_tenants(result, tenants)
-    result.duplicate = is_duplicate
+    result.duplicate = duplicate and True
+    if isinstance(duplicate, str):  # The error of a call that was dropped.
+        mark_result(result, is_duplicate=True, error=duplicate)
     return result
 
 

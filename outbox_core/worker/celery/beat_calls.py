@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
+from outbox_core.common.reused_ids import keeps_dropped
+from outbox_core.engine.run.running import assigned
 from outbox_core.tasks.periodic.entries import entry_key, entry_name
 
 if TYPE_CHECKING:
@@ -24,9 +26,10 @@ def send_occurrence(
 
     Celery runs every occurrence of such an entry, whereas a stored call makes the next ones duplicates.
     """
-    result = original(entry, producer, *args, **options)
-    is_dropped = (entry.options or {}).get("task_id") and getattr(result, "duplicate", False)
-    if not is_dropped or checks_of(app).allows(Check.REUSED_ID, entry.task):
+    resends = (entry.options or {}).get("task_id") and not checks_of(app).allows(Check.REUSED_ID, entry.task)
+    with assigned(keeps_dropped, not resends):
+        result = original(entry, producer, *args, **options)
+    if not (resends and getattr(result, "duplicate", False)):
         return result
     _logger.warning("the task_id of the entry %s is in use, so this call and its result get a new id", entry.name)
     renewed = copy(entry)
