@@ -126,9 +126,13 @@ class PoolProcesses:
         self.registrations.settimeout(None)
         self._connections: dict[int, socket.socket] = {}
         self._asked: dict[int, Held] = {}
+        self._answers: dict[int, tuple[Held, RunState]] = {}
 
     def update(self) -> None:
-        """Accept the connections of new processes, and close those of processes that have exited."""
+        """Accept the connections of new processes, read the answers, and close the connections that have ended.
+
+        Even an answer about a run that has ended is read, because it would hide the end of its connection.
+        """
         with suppress(BlockingIOError):
             while True:
                 message, descriptors, *_ = socket.recv_fds(self._registered, _PID_BYTES, 1)
@@ -138,31 +142,37 @@ class PoolProcesses:
                     os.set_inheritable(descriptor, False)
                     self._connections[pid] = socket.socket(fileno=descriptor)
         for pid, connection in list(self._connections.items()):
-            if _peek(connection) == b"":
-                self._disconnect(pid)
+            if _is_readable(connection):
+                connection.settimeout(_ANSWER_S)
+                try:
+                    state = _receive(connection)
+                except (OSError, EOFError, pickle.UnpicklingError):
+                    self._disconnect(pid)
+                else:
+                    self._answers[pid] = (self._asked.pop(pid), state)
 
     def check(self, pid: int, held: Held) -> RunState | None:
-        """Ask a process about a job, and return its answer to the previous question without waiting for it.
+        """Ask a process about a job, and return the answer to the previous question, if `update` has read it.
 
         Returns None if there is no answer, as from a process whose task holds the GIL.
         """
         connection = self._connections.get(pid)
-        if connection is None or (pid in self._asked and _peek(connection) is None):
+        if connection is None or pid in self._asked:
             return None
-        connection.settimeout(_ANSWER_S)
-        try:
-            asked = self._asked.pop(pid, None)
-            state: RunState | None = None if asked is None else _receive(connection)
-            if state is None or state.result is None:
+        asked, state = self._answers.pop(pid, (None, None))
+        if state is None or state.result is None:
+            connection.settimeout(_ANSWER_S)
+            try:
                 connection.sendall(pickle.dumps(held))
                 self._asked[pid] = held
-        except (OSError, EOFError):
-            self._disconnect(pid)
-            return None
+            except OSError:
+                self._disconnect(pid)
+                return None
         return state if asked == held else None
 
     def _disconnect(self, pid: int) -> None:
         self._asked.pop(pid, None)
+        self._answers.pop(pid, None)
         if connection := self._connections.pop(pid, None):
             connection.close()
 
@@ -181,15 +191,14 @@ def held_as(job: Job) -> Held:
     return Held(job.effect.effect_id, job.claim_id)
 
 
-def _peek(connection: socket.socket) -> bytes | None:
-    """Return the next byte, None if there is none yet, or no bytes if the connection has ended."""
+def _is_readable(connection: socket.socket) -> bool:
+    """Return whether a connection has a message, or has ended."""
     connection.setblocking(False)
     try:
-        return connection.recv(1, socket.MSG_PEEK)
-    except BlockingIOError:
-        return None
-    except OSError:
-        return b""
+        connection.recv(1, socket.MSG_PEEK)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
+    return True
 
 
 def _receive(connection: socket.socket) -> Any:
