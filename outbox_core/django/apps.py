@@ -7,7 +7,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from celery import current_app, signals
+import celery  # Importing `current_app` would let Django create the default app, as it inspects this module.
+from celery import signals
 from django import conf as django_conf
 from django.apps import AppConfig
 from django.core import checks
@@ -21,7 +22,7 @@ from outbox_core.django.transactions import Django, detached
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import PREFIX, load_settings
 from outbox_core.tasks import framework
-from outbox_core.tasks.internals import all_apps, unproxied, wrap_replace
+from outbox_core.tasks.internals import all_apps, default_app, unproxied, wrap_replace
 from outbox_core.wiring import open_postgres
 
 _NOT_INSTALLED = (
@@ -83,7 +84,8 @@ def _register_tasks(**_: Any) -> None:
 
 
 def _installed_apps() -> list[Any]:
-    apps = [unproxied(current_app), *all_apps()]
+    # Without a default app, `current_app` would create one, and other threads would call its copies of shared tasks.
+    apps = all_apps() if default_app() is None else [unproxied(celery.current_app), *all_apps()]
     return [app for app in dict.fromkeys(apps) if hasattr(app, "outbox")]
 
 
