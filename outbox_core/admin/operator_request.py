@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import require_id
+from outbox_core.common.redaction import redact_text
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ class OperatorRequest:
 
 
 def operator_request(by: object, why: object, operation: str) -> OperatorRequest:
-    """Build a request. Raises InvalidInputError unless `by` and `why` are each one non-empty line."""
+    """Build a request, with secrets masked. Raises InvalidInputError unless `by` and `why` are each one line."""
     return OperatorRequest(
         by=_require_line(by, "by", _MAX_BY_CHARS, "the operator's name"),
         why=_require_line(why, "why", _MAX_WHY_CHARS, "the reason"),
@@ -59,4 +60,4 @@ def _require_line(text: object, name: str, max_chars: int, description: str) -> 
         raise InvalidInputError(
             f"{name}: give {description} in one line of up to {max_chars} characters for the audit log"
         )
-    return text
+    return redact_text(text)[:max_chars]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from outbox_core.boards.model import CARD_TYPE, Board
 from outbox_core.common.ids import fitting_id
 from outbox_core.common.limits import MAX_COLUMN_CARDS, whole_milliseconds
+from outbox_core.common.redaction import redact_text
 from outbox_core.engine.model.effect import BOARD, Attributes, Snapshot
 from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
 from outbox_core.events.model import Event, NewEvent
@@ -186,7 +187,7 @@ class LifecycleRecorder:
 
         def write(opened: Transaction) -> None:
             event = self._store.stream.append(change, opened)
-            self._store.audit.record(event, by, why, opened)
+            self._store.audit.record(event, by, redact_text(why), opened)
             self._recorded.append(event)
 
         transaction.at_last(write)

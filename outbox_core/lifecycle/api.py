@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import Id, as_id, require_id
+from outbox_core.common.redaction import redact_text
 from outbox_core.common.system import writer_id
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.consumers import (
@@ -136,14 +137,14 @@ class Consumers:
 
 
 def audit_fields(by: str, why: str) -> tuple[str, str]:
-    """Validate who makes a change and why."""
+    """Validate who makes a change and why, and mask any secret."""
     return _text(by, "by", _MAX_BY_CHARS), _text(why, "why", _MAX_WHY_CHARS)
 
 
 def _text(text: object, name: str, max_chars: int) -> str:
     if not isinstance(text, str) or len(text) > max_chars or not text.isprintable():
         raise InvalidInputError(f"{name}: must be one line of text, up to {max_chars} characters, not {text!r:.80}")
-    return text
+    return redact_text(text)[:max_chars]
 
 
 class Rows:
