@@ -64,7 +64,7 @@ def _require_fit(app: Any, members: int, keyed: int) -> None:
     weight = members + (_KEYED_WEIGHT - 1) * keyed
     if weight <= MEMBERS_IN_SMALLEST_CACHE:
         return
-    advice = "give each member several items, for example with chunks()"
+    advice = "let each member take a list of items"
     if members > MAX_MEMBERS:
         raise InvalidInputError(f"the chord has {members:,} members, above the limit of {MAX_MEMBERS:,}; {advice}")
     cache_bytes = app.outbox.store.maintenance.cache_bytes()

@@ -147,7 +147,7 @@ def test_a_member_can_be_revoked_while_it_waits_in_a_batch(flows, monkeypatch):
 def test_a_chord_above_the_limit_is_refused_by_its_call(flows, monkeypatch, start):
     monkeypatch.setattr(width, "MEMBERS_IN_SMALLEST_CACHE", 2)
     monkeypatch.setattr(width, "MAX_MEMBERS", 4)
-    with pytest.raises(InvalidInputError, match="has 5 members, above the limit of 4;"):
+    with pytest.raises(InvalidInputError, match="has 5 members, above the limit of 4; let each member take a list"):
         start(flows, group(flows.value.si(number) for number in range(5)))
     assert flows.unfinished() == {}
 
