@@ -6,8 +6,6 @@ import getpass
 import re
 from enum import IntEnum
 
-import click
-
 from outbox_core.common.redaction import redact
 from outbox_core.errors import AccessDeniedError, ConfigurationError, InvalidInputError, OutboxError, TransientError
 
@@ -22,6 +20,8 @@ def printable(text: str) -> str:
 
 def say(text: str) -> None:
     """Print plain text on stderr."""
+    import click  # noqa: PLC0415 - a sender needs only `printable`
+
     click.echo(printable(text), err=True)
 
 

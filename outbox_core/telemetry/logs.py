@@ -11,10 +11,13 @@ from __future__ import annotations
 
 import logging
 from datetime import UTC, datetime
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import encodable
 from outbox_core.common.redaction import redact, redact_text, redact_value
+from outbox_core.common.terminal import printable
+from outbox_core.common.user_code import SuppressErrors
 from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
@@ -24,6 +27,37 @@ if TYPE_CHECKING:
 
 PLAIN = "plain"
 JSON = "json"
+
+_OWN_LOGGERS = ("outbox.", "tasks.worker", "tasks.beat")
+
+
+@cache
+def escape_logs() -> None:
+    """Keep terminal escapes out of the outbox's log lines, which quote errors and other text from outside.
+
+    Unlike a filter, a record factory also covers the loggers and handlers that do not exist yet.
+    """
+    create = logging.getLogRecordFactory()
+
+    def create_escaped(*args: object, **options: object) -> logging.LogRecord:
+        record = create(*args, **options)
+        if str(record.name).startswith(_OWN_LOGGERS):
+            escape_record(record)
+        return record
+
+    logging.setLogRecordFactory(create_escaped)
+
+
+def escape_record(record: logging.LogRecord) -> None:
+    """Make a record's message and traceback printable. A harmless one keeps its arguments, for error trackers."""
+    with SuppressErrors():  # The handler reports a message that cannot be formatted.
+        message = record.getMessage()
+        if (escaped := printable(message)) != message:
+            record.msg, record.args = escaped, ()
+        if isinstance(record.exc_info, tuple):
+            text = record.exc_text or logging.Formatter().formatException(record.exc_info)
+            if (escaped := printable(text)) != text:
+                record.exc_text = escaped
 
 
 class RedactingFormatter(logging.Formatter):
@@ -44,7 +78,8 @@ def formatter_of(log_format: str, plain: logging.Formatter | None = None) -> log
     """Return a redacting formatter. The plain format uses `plain`, or only the message by default."""
     if log_format == PLAIN:
         return RedactingFormatter(plain or logging.Formatter())
-    return RedactingFormatter(_structured(log_format), redact)  # Its fields are redacted before they are quoted.
+    # Its fields are redacted before they are quoted. It formats a traceback anew, and has no colours to keep.
+    return RedactingFormatter(_structured(log_format), lambda text: printable(redact(text)))
 
 
 def apply_format(logger: logging.Logger, log_format: str) -> None:
@@ -56,6 +91,7 @@ def apply_format(logger: logging.Logger, log_format: str) -> None:
 
 def set_up_logs(log_format: str, level: int = logging.WARNING) -> None:
     """Log to stderr unless logging is already configured. Only for the outbox's own processes."""
+    escape_logs()
     root = logging.getLogger()
     if not root.handlers:
         handler = logging.StreamHandler()

@@ -17,6 +17,7 @@ from outbox_core.common.ids import encodable, is_built_in
 from outbox_core.common.redaction import may_have_secret, redact_text
 from outbox_core.common.user_code import catchable
 from outbox_core.tasks.current import current_attempt
+from outbox_core.telemetry.logs import escape_record
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -118,7 +119,7 @@ def _format(line: _Line, hidden: Sequence[str]) -> str:
 
 
 def adjust_tracer_record(record: logging.LogRecord) -> bool:
-    """Hide secrets in a record of Celery's tracer, and say why a run ended if the outbox raised `Ignore` for that."""
+    """Hide secrets and terminal escapes in a record of Celery's tracer, and say why the outbox has raised `Ignore`."""
     attempt = current_attempt.get()
     if attempt is None or not isinstance(record.args, dict):
         return True
@@ -133,4 +134,5 @@ def adjust_tracer_record(record: logging.LogRecord) -> bool:
         text = logging.Formatter().formatException(record.exc_info)
         if may_have_secret(text, attempt.hidden) and (redacted := redact_text(text, attempt.hidden)) != text:
             record.exc_text = redacted
+    escape_record(record)
     return True
