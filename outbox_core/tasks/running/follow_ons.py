@@ -41,7 +41,6 @@ from outbox_core.tasks.canvas.shortening import shorter_message
 from outbox_core.tasks.canvas.signatures import (
     chord_mark,
     chord_members,
-    first_durable,
     held_keys,
     inherit_scheduled_for,
     refuse_held_limit,
@@ -50,6 +49,7 @@ from outbox_core.tasks.canvas.width import require_headers_fit
 from outbox_core.tasks.output.streams import is_shared, positions_after, sharing_stream
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.joining import django_transaction
+from outbox_core.tasks.sending.routing import is_stored_call
 from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:
@@ -97,15 +97,15 @@ class FollowOns:
     def replace(self, replacement: Any, call_replace: Callable[[], Any]) -> Any:
         """Call Celery's `replace`, which sends the replacement and raises Ignore."""
         app = self._task.app
-        if self._run.call.lasting_permit and (replacement.subtask_type or first_durable(app, replacement) is None):
+        if self._run.call.lasting_permit and not is_stored_call(app, replacement):
             raise InvalidInputError(
                 'a task under a limit with until="finished" can be replaced only by one durable task; use step.call'
             )
         self._passes_key = bool(self._run.effect.ordering_key) and replacement.options.get("ordering_key") != ""
-        if self._passes_key and not replacement.subtask_type and first_durable(app, replacement) is None:
+        if self._passes_key and not replacement.subtask_type and not is_stored_call(app, replacement):
             raise InvalidInputError(
                 f"task {self._task.name} has an ordering key, which its replacement {replacement.task} cannot keep "
-                f'because it is not durable; add it to `durable=`, or give up the key with `.set(ordering_key="")`'
+                f'as a broker message; make it durable, with one queue, or give up the key with `.set(ordering_key="")`'
             )
         require_headers_fit(app, replacement, is_awaited=True)
         request = self._task.request

@@ -14,11 +14,18 @@ from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.effect import MAP, STARMAP
 from outbox_core.engine.model.stored_queues import is_queue_name
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.canvas.signatures import first_durable
+from outbox_core.tasks.internals import default_options
+from outbox_core.tasks.no_broker import has_no_broker
 from outbox_core.tasks.sending.broker import broker_of
+from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS
+from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+_NEEDS_STORING = ("session", "ordering_key", *UNIQUE_OPTIONS)
+_ROUTE_OPTIONS = ("queue", "exchange", "routing_key")
 _WILDCARDS = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
 
 
@@ -58,7 +65,9 @@ def routed(task: Any, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[
     if not is_placed:  # An annotation for all tasks must not move the outbox's own.
         queue = _bound_queue(task.app, queue, options)
     if isinstance(queue, Broadcast):
-        raise SeveralQueuesError(f"queue {queue.name!r:.80} is a broadcast queue; use another")
+        name = broadcast_name(queue)
+        lacks = "needs a broker" if has_no_broker(task.app) else "cannot hold a stored call"
+        raise SeveralQueuesError(f"queue {name!r:.80} is a broadcast queue, which {lacks}; use another queue")
     if not is_queue_name(queue.name):
         raise InvalidInputError(f"queue {queue.name!r:.80} has an invalid name; use another")
     if queue.name != default:
@@ -72,16 +81,51 @@ def routed(task: Any, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[
     return options
 
 
+def broadcast_name(queue: Any) -> str:
+    """Return the name under which an app lists a `Broadcast`. The queue's own name differs in each process."""
+    return str(queue.alias or queue.name)
+
+
 def _names_queue(given: Mapping[str, Any], route: Mapping[str, Any] | str | None) -> bool:
     """A router returns either options or a queue's name."""
     if isinstance(route, str):
         return True
     options = {**(route or {}), **{name: value for name, value in given.items() if value}}
-    return any(map(options.get, ("queue", "exchange", "routing_key")))
+    return any(map(options.get, _ROUTE_OPTIONS))
+
+
+def may_publish(task: Any, options: Mapping[str, Any], error: SeveralQueuesError) -> bool:
+    """Return whether a call without a single queue is left to the broker, as it was before its task was selected."""
+    if not task.outbox_selected or has_no_broker(task.app) or any(map(options.get, _NEEDS_STORING)):
+        return False
+    return not error.unbound or is_bound_in_redis(task.app, *error.unbound)  # Otherwise the broker would drop it.
+
+
+def is_stored_call(app: Any, signature: Mapping[str, Any]) -> bool:
+    """Return whether a signature is that of one durable task, whose route leads to one queue."""
+    if signature.get("subtask_type") or first_durable(app, signature) is None:
+        return False
+    try:
+        if is_durable(task := app.tasks.get(signature["task"])):
+            _route_early(task, signature, signature["options"])
+    except SeveralQueuesError:
+        return False
+    return True
 
 
 def expected_route(task: Any, signature: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Route a signature before it is called. A router may fail, because the previous task's result is missing."""
+    """Route a signature before it is called. One that will be published has the default queue, for its canvas."""
+    try:
+        return _route_early(task, signature, given)
+    except SeveralQueuesError as error:
+        if not may_publish(task, given, error):  # Another class, or the call that it follows would be published.
+            raise InvalidInputError(f"task {task.name}: {error}") from None
+    return routed(task, (), {}, {**given, **dict.fromkeys(_ROUTE_OPTIONS), "router": own_router(task.app)})
+
+
+def _route_early(task: Any, signature: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Route a signature. A router may fail, because the previous task's result is missing."""
+    given = {**{name: value for name, value in default_options(task).items() if name in _ROUTE_OPTIONS}, **given}
     try:
         return routed(task, signature["args"], signature["kwargs"], given)
     except (InvalidInputError, QueueNotFound):

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 from celery.backends.base import DisabledBackend
 from celery.utils.nodenames import anon_nodename
+from kombu.common import Broadcast
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.common.checks import checks_of
+from outbox_core.common.checks import checks_of, is_too_late
 from outbox_core.common.ids import as_id, is_built_in
 from outbox_core.common.process import PerProcess
 from outbox_core.engine.model.causes import current_work
-from outbox_core.engine.model.effect import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
+from outbox_core.engine.model.effect import ACCUMULATE, DEFAULT_TENANT, MAP, PUBLISH, STARMAP
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.engine.workflows.ending import STORE_RESULT
@@ -25,9 +26,11 @@ from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replie
 from outbox_core.tasks.builtins import register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.collecting import extend_canvas, relayed
+from outbox_core.tasks.canvas.own_ids import extend_replace
 from outbox_core.tasks.canvas.signatures import CHUNKS, FOLLOW_ON_OPTIONS, chord_members, require_mappable, with_tenant
 from outbox_core.tasks.canvas.tags import with_tagged_parts
 from outbox_core.tasks.current import Canvas, Message, current_attempt
+from outbox_core.tasks.headers import NEW_KEYWORDS
 from outbox_core.tasks.ids import new_task_id, ordered_id
 from outbox_core.tasks.internals import (
     add_async_methods,
@@ -41,6 +44,7 @@ from outbox_core.tasks.internals import (
     wrap_backends,
     wrap_result_revoke,
 )
+from outbox_core.tasks.no_broker import has_no_broker
 from outbox_core.tasks.origins import inherited_tags
 from outbox_core.tasks.results import OutboxBackend, bind_to_tenant, noting_results
 from outbox_core.tasks.sending.broker import Broker
@@ -53,11 +57,11 @@ from outbox_core.tasks.sending.notices import send_sent_event
 from outbox_core.tasks.sending.postponed import limited_waits, may_postpone, own_queue, store_postponed
 from outbox_core.tasks.sending.producer import BoundedProducer, bounded_producer, with_producer
 from outbox_core.tasks.sending.publishing import Publication
-from outbox_core.tasks.sending.routing import SeveralQueuesError, is_bound_in_redis
+from outbox_core.tasks.sending.routing import SeveralQueuesError, broadcast_name, may_publish
 from outbox_core.tasks.sending.selection import is_selected
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.tags import given_tags, with_sent_tags
-from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
+from outbox_core.tasks.sending.unique import check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.sending.watches import watch
 from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, recorded_tenant, send_once
@@ -65,6 +69,7 @@ from outbox_core.tasks.steps.sent import restored_result
 from outbox_core.tasks.task import calling_task, context_task, is_durable, is_in_memory, outbox_of, remote_task
 from outbox_core.tasks.threads import check_thread_tenant
 from outbox_core.tasks.waits import NotTakenError
+from outbox_core.telemetry.logs import escape_logs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -74,7 +79,6 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("outbox.run")
 
 _POSITIONAL = ("countdown", "eta", "task_id")
-_NEEDS_STORING = ("session", "ordering_key", "tenant", *UNIQUE_OPTIONS)
 _MAPS = {"celery.map": MAP, "celery.starmap": STARMAP}
 
 
@@ -86,6 +90,8 @@ def extend_sending(app: Any) -> None:
     divert_send_task(app, partial(send_task, app, partial(_publish_with_id, app, publisher(app))))
     wrap_backends(app, extend_backend)
     extend_canvas()
+    extend_replace()
+    escape_logs()
     add_attributes(StepAttribute())
     add_async_methods(RESULT_METHODS, SIGNATURE_METHODS)
     wrap_result_revoke(noting_results)
@@ -156,12 +162,24 @@ def send_task(  # noqa: PLR0911 - one for each way to send
     try:
         return _store(task, args, kwargs, {**defaults, **options})
     except SeveralQueuesError as error:
-        must_store = not task.outbox_selected or canvas or any(map(options.get, _NEEDS_STORING))
-        if must_store or (error.unbound and not is_bound_in_redis(app, *error.unbound)):  # The broker would drop it.
+        if not _is_left_to_broker(task, options, canvas, error):
             raise
         detail = str(error)
     checks_of(app).fail(Check.TASK_STAYS_ORDINARY, name, detail)
-    return _publish(app, Message(name, args, kwargs, options, publish))
+    _note_ordinary_call(app, options)
+    message = Message(name, args, {**(kwargs or {}), **options.pop(NEW_KEYWORDS, {})}, options, publish)
+    return _publish(app, message) if canvas is None else _defer(canvas, message)
+
+
+def _is_left_to_broker(task: Any, options: dict[str, Any], canvas: Canvas | None, error: SeveralQueuesError) -> bool:
+    """Return whether to publish a durable task's call whose route does not lead to one queue."""
+    if canvas is None:  # The calls that follow an ordinary task are given its tenant, unasked.
+        names_tenant = options.get("tenant") and not options.get("parent_id")
+        return not names_tenant and may_publish(task, options, error)
+    attempt = current_attempt.get()
+    if is_too_late.get() and attempt and attempt.task.name != PUBLISH and has_no_broker(task.app):
+        return True  # Its `outbox.publish` fails, instead of the task that has run before it.
+    return canvas.own_id is None and may_publish(task, options, error)  # A subscription stores its call.
 
 
 def _publish(app: Any, message: Message, positional: Sequence[Any] = ()) -> Any:
@@ -331,6 +349,8 @@ def _defer(canvas: Canvas, message: Message) -> Any:
     options = {name: value for name, value in message.options.items() if value is not None}
     options.pop("producer", None)  # It returns to its pool before the call is published.
     options.setdefault("task_id", new_task_id(app))
+    if isinstance(options.get("queue"), Broadcast):
+        options["queue"] = broadcast_name(options["queue"])
     tenant_id = options.pop("tenant", current_tenant.get())
     for name in FOLLOW_ON_OPTIONS:
         check_follow_ons(app, tenant_id, options.get(name))

@@ -1,15 +1,17 @@
-"""Follow a relayed call to the task that it was merged into. Its sender knows only the call's own id."""
+"""Follow an id that has no task of its own: that of a merged call, or the one that a replacement was given."""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.common.ids import TASKS, join_key, split_key
+from outbox_core.common.ids import RANDOM_UUID, TASKS, join_key, split_key, task_key
 from outbox_core.engine.keys.unique import receipt_key
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.run.running import current_tenant
 from outbox_core.engine.workflows.places import Place, root_key
 from outbox_core.engine.workflows.steps import plain_message
 
@@ -21,6 +23,9 @@ if TYPE_CHECKING:
 
 COPY_RESULT = "outbox.copy_result"
 
+ALIAS_TTL = timedelta(days=400)
+"""How long a replacement's own id leads to its call, which may be waiting for a yearly renewal."""
+
 
 class MergedInto(NamedTuple):
     """The task that runs for a merged call."""
@@ -31,8 +36,28 @@ class MergedInto(NamedTuple):
 
 def merged_into(results: ResultStore, call_ids: Sequence[str], tenant_id: str | None) -> dict[str, MergedInto]:
     """Return the task of each of these calls that the relay has merged, in one tenant or in any."""
-    values = results.values([receipt_key(call_id) for call_id in call_ids], latest=True) if call_ids else {}
+    values = results.values(receipt_keys(call_ids, tenant_id), latest=True) if call_ids else {}
     return read_receipts(values, call_ids, tenant_id)
+
+
+def receipt_keys(call_ids: Iterable[str], tenant_id: str | None) -> list[str]:
+    """Return the keys of the receipts of these ids. Of a chosen id, the tenant's own receipt comes first."""
+    keys = []
+    for call_id in call_ids:
+        if not RANDOM_UUID.fullmatch(call_id):
+            keys.append(receipt_key(task_key(tenant_id or current_tenant.get(), call_id)))
+        keys.append(receipt_key(call_id))
+    return keys
+
+
+def store_alias(results: ResultStore, tenant_id: str, alias: str, task_id: str) -> None:
+    """Make `alias` lead to a task. If several tenants choose one alias, it leads to a task only within its tenant."""
+    target = task_key(tenant_id, task_id)
+    own_key, *shared_keys = receipt_keys([alias], tenant_id)
+    results.put(own_key, target, ALIAS_TTL, run=target)  # The tenant's erasure finds it by `run`.
+    for key in shared_keys:
+        is_shared = split_key(results.swap(key, target, target, ALIAS_TTL))[0] != tenant_id
+        results.put(key, "" if is_shared else target, ALIAS_TTL, run=target)
 
 
 def read_receipts(
@@ -41,7 +66,7 @@ def read_receipts(
     """Like `merged_into`, from values that have been read."""
     found = {}
     for call_id in call_ids:
-        receipt = values.get(receipt_key(call_id))
+        receipt = next(filter(None, map(values.get, receipt_keys([call_id], tenant_id))), None)
         match receipt and split_key(receipt.text):
             case [owner, _, task_id] if tenant_id in {None, owner}:
                 found[call_id] = MergedInto(owner, task_id)

@@ -10,7 +10,8 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.workflows.steps import MAX_UNDO_BYTES, MAX_UNDOS, Undo
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.canvas.signatures import first_durable, held_keys, refuse_held_limit
+from outbox_core.tasks.canvas.signatures import held_keys, refuse_held_limit
+from outbox_core.tasks.sending.routing import is_stored_call
 from outbox_core.tasks.steps.gate import Suspension
 from outbox_core.tasks.steps.values import encode_value
 
@@ -184,7 +185,7 @@ def _call_of(undo: Undo) -> tuple[str, str, str, bool]:
 
 def require_heir(app: Any, undos: Iterable[Undo], replacement: Any) -> None:
     """Raise InvalidInputError unless a task's replacement can take over its undos."""
-    if any(undo.signature for undo in undos) and (replacement.subtask_type or first_durable(app, replacement) is None):
+    if any(undo.signature for undo in undos) and not is_stored_call(app, replacement):
         raise InvalidInputError("a task with an undo can be replaced only by one durable task; use step.call")
 
 
