@@ -4,6 +4,7 @@ import pytest
 from celery import Celery, chord, group
 from celery.backends.cache import DummyClient
 
+from outbox_core.dev import EmbeddedRedis
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.harness.apps import installed
@@ -15,8 +16,16 @@ BACKENDS = pytest.mark.parametrize("shop", ["outbox", "cache+memory://"], indire
 
 
 @pytest.fixture
+def redis_url(tmp_path):
+    with EmbeddedRedis(tmp_path) as redis:
+        yield redis.url
+
+
+@pytest.fixture
 def shop(request):
     backend = getattr(request, "param", "outbox")
+    if backend == "redis":
+        backend = request.getfixturevalue("redis_url")
     app = Celery("shop", broker="memory://", backend=backend, set_as_current=False)
     DummyClient().cache.clear()
     with installed(app, SETTINGS, durable=["value", "total", "become", "flow*"]), OutboxTest(app=app) as kit:
@@ -130,3 +139,32 @@ def test_a_loop_keeps_its_ordering_key_and_collects_no_links(shop):
     shop.kit.run_for("5m")
     assert shop.ran("value") == [3, 2, 1, 0, "next"]
     assert (result.get(1), shop.app.AsyncResult("poll:0").get(1)) == ("done", "done")
+
+
+@pytest.mark.parametrize("shop", ["outbox", pytest.param("redis", marks=pytest.mark.long)], indirect=True)
+def test_no_tenant_reads_the_result_of_another_through_the_own_id(shop):
+    @shop.task
+    def read(task):
+        return str(task.app.AsyncResult("own").result)
+
+    for tenant in ("acme", "globex"):
+        shop.become.apply_async([named(shop.value.si(tenant))], tenant=tenant)
+        shop.kit.run_for("1m")
+    seen = {tenant: read.apply_async(tenant=tenant) for tenant in ("acme", "globex", "initech")}
+    shop.kit.run_for("1m")
+    assert seen["acme"].result == "acme"
+    assert seen["globex"].result != "acme"
+    assert seen["initech"].result not in {"acme", "globex"}
+
+
+def test_the_replacement_inherits_the_undos(shop):
+    @shop.task
+    def book(task):
+        task.step.add_undo("seat", shop.value.si("freed"))
+        return task.replace(named(shop.value.si("paid")).set(countdown=60))
+
+    book.delay()
+    shop.kit.run_for("1s")
+    shop.app.outbox.revoke("own")
+    shop.kit.run_for("5m")
+    assert shop.ran("value") == ["freed"]
