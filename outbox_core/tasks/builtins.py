@@ -116,6 +116,7 @@ from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.selection import can_run_stored, is_selected
 from outbox_core.tasks.sending.tags import holds_tags
 from outbox_core.tasks.serialization import decode_message
+from outbox_core.tasks.shared_ids import writing_tenant
 from outbox_core.tasks.sql.merged import COPY_RESULT, followed
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
 from outbox_core.tasks.sql.rows import STORE_CHUNK, decode_calls
@@ -606,9 +607,10 @@ def _copy_result(self: _OwnTask, task_id: str, bot_id: str, *call_ids: str) -> N
     stored = backend.get_task_meta(task_id, cache=False)
     meta = stored if stored["status"] in states.READY_STATES else derived
     if meta["status"] in states.READY_STATES:
-        with assigned(current_attempt, None):  # Otherwise the backend's errors are only logged.
-            for call_id in call_ids:
-                backend.store_result(call_id, meta["result"], meta["status"], meta.get("traceback"))
+        for call_id in call_ids:
+            # In a run, the backend's errors are only logged. But only a run marks a chosen id with its tenant.
+            with assigned(current_attempt, self.attempt if writing_tenant(call_id) else None):
+                backend.store_result(call_id, meta["result"], meta["status"], traceback=meta.get("traceback"))
     elif derived["status"] != states.IGNORED and run.store.effects.recipient(task_id):
         waited = (run.now() - run.effect.created_at).total_seconds()
         raise self.retry(countdown=min(_FIRST_CHECK_S + waited / 5, _LONGEST_CHECK_S))

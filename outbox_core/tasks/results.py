@@ -40,7 +40,7 @@ from outbox_core.tasks.display import BASE64
 from outbox_core.tasks.internals import KeyValueHooks, is_awaited
 from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
 from outbox_core.tasks.serialization import read_fields
-from outbox_core.tasks.sql.merged import read_receipts
+from outbox_core.tasks.sql.merged import read_receipts, receipt_keys
 from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
@@ -231,7 +231,7 @@ class OutboxBackend(KeyValueHooks):
                 metas[own.task_id] = self._decoded(attempt.stored_result)
         keys = {task_id: self.get_key_for_task(task_id) for task_id in task_ids if task_id not in metas}
         unknown = [task_id for task_id in keys if task_id not in rows]
-        values = store.values([*keys.values(), *map(receipt_key, unknown)]) if keys else {}
+        values = store.values([*keys.values(), *receipt_keys(unknown, self.tenant)]) if keys else {}
         for task_id, key in keys.items():
             metas[task_id] = self._current(rows.get(task_id), values.get(key))
         if merged := read_receipts(values, unknown, self.tenant):

@@ -141,7 +141,9 @@ def test_a_loop_keeps_its_ordering_key_and_collects_no_links(shop):
     assert (result.get(1), shop.app.AsyncResult("poll:0").get(1)) == ("done", "done")
 
 
-@pytest.mark.parametrize("shop", ["outbox", pytest.param("redis", marks=pytest.mark.long)], indirect=True)
+@pytest.mark.parametrize(
+    "shop", ["outbox", "cache+memory://", pytest.param("redis", marks=pytest.mark.long)], indirect=True
+)
 def test_no_tenant_reads_the_result_of_another_through_the_own_id(shop):
     @shop.task
     def read(task):
