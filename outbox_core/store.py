@@ -279,8 +279,11 @@ class Maintenance(EngineMaintenance, LifecycleMaintenance, Protocol):
     def cache_bytes(self) -> int | None:
         """Return the size of MongoDB's cache, or None if the server does not say. Raises no store error."""
 
-    def remember_revoked(self, keys: Sequence[str]) -> None:
-        """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`."""
+    def remember_revoked(self, keys: Sequence[str], ahead: timedelta | None = None) -> None:
+        """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`.
+
+        With `ahead`, they are early revocations, which also apply to the calls that are made within that time.
+        """
 
     def check_chunks(self, limit: int) -> int:
         """Check up to `limit` due chunks, and remove those that nothing lists. Returns how many were checked."""
@@ -585,8 +588,11 @@ class UnreachedStore(Protocol):
     def holders(self) -> Sequence[StoredEffect]:
         """Return the unfinished and failed calls of STORE_CALLS, which hold the later members of wide groups."""
 
-    def planned(self, task_ids: Collection[str]) -> set[str]:
-        """Return the ids that may follow an unfinished or failed task or chord. In doubt, an id is included."""
+    def planned(self, task_ids: Collection[str], *, in_long_chains: bool = True) -> set[tuple[str, str]]:
+        """Return the ids that may follow an unfinished or failed task or chord, each with its tenant.
+
+        `in_long_chains` also searches the messages of long chains, which have no index. In doubt, an id is included.
+        """
 
     def keep_revoked(self, keys: Sequence[str]) -> None:
         """Store revocations that do not expire until a review ends them."""

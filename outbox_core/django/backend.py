@@ -17,10 +17,12 @@ from outbox_core.django.conf import database_alias, has_table_of_calls, is_testi
 from outbox_core.django.tasks_api import BaseTaskBackend, TaskResultDoesNotExist, base, signals
 from outbox_core.django.transactions import pending_rows
 from outbox_core.engine.model.chunks import is_large
+from outbox_core.engine.run.running import assigned
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks import framework
 from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.sending.calls import RANK
+from outbox_core.tasks.sending.given_ids import generating_ids
 from outbox_core.tasks.serialization import decode_message, decode_outline
 from outbox_core.tasks.sql.rows import decode_row, texts_about
 from outbox_core.tasks.states import TaskState
@@ -57,7 +59,8 @@ class OutboxBackend(BaseTaskBackend):
             )
         runner = app.tasks[task.module_path]
         if not app.conf.task_always_eager:
-            runner.apply_async(result.args, result.kwargs, **options)
+            with assigned(generating_ids, value=True):
+                runner.apply_async(result.args, result.kwargs, **options)
             signals.task_enqueued.send(type(self), task_result=result)
             return result
         signals.task_enqueued.send(type(self), task_result=result)

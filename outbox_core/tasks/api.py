@@ -25,7 +25,8 @@ from outbox_core.errors import (
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import store_events
 from outbox_core.tasks import framework
-from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_for_caller, valid_task_ids
+from outbox_core.tasks.running.owners import Target, find_owners, with_tenants
+from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_targets, valid_task_ids
 from outbox_core.tasks.sending.block import TaskBlock, current_batch
 from outbox_core.tasks.sending.joining import check_outside_transactions, is_in_transaction, transaction_of
 from outbox_core.tasks.sending.reused import reused_task_ids
@@ -193,10 +194,10 @@ class TaskMethods(OutboxBase):
             yield
 
     def revoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:
-        """Cancel unfinished calls of one tenant, or of any, and return them.
+        """Cancel unfinished calls, and return them.
 
-        Without `tenant`, a named tenant's task cancels its own tenant's call, or else that of the default tenant,
-        unless the id is a random UUID.
+        Without `tenant`, a named tenant's task cancels its own tenant's call, or else the default tenant's.
+        Elsewhere, an id that several tenants have raises InvalidInputError.
         A claimed call may still run once. If it has passed its last step, it may succeed, and is then not undone.
         With `terminate`, its worker ends the run within about two seconds.
         A failed call that still has undos is cancelled, which runs them, and is returned too.
@@ -213,7 +214,10 @@ class TaskMethods(OutboxBase):
         for task_id in valid:
             check_thread_lookup(self.runtime.checks, task_id, tenant)
         with self._limited_waits():
-            revoked = revoke_for_caller(self.store, self.runtime, valid, tenant_id, terminate=terminate)
+            targets = [Target(task_id, tenant_id) for task_id in valid]
+            if tenant_id is None:
+                targets = with_tenants(targets, find_owners(self.store, self._rows_wait, valid))
+            revoked = revoke_targets(self.store, self.runtime, targets, terminate=terminate)
             if tenant_id is None and len(revoked) < len(valid):
                 await_polls_if_unknown(self.store, self.runtime, valid)
         return revoked

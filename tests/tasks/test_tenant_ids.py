@@ -11,7 +11,7 @@ from celery.result import ResultSet
 
 from outbox_core import EffectNotFoundError
 from outbox_core.tasks.running import revoking
-from outbox_core.tasks.sending.notices import OF_ONE_TENANT
+from outbox_core.tasks.sending.notices import STORED_IDS
 from outbox_core.testing import OutboxTest
 from outbox_core.worker.celery import control
 from tests.harness.apps import installed
@@ -214,7 +214,7 @@ def test_an_id_that_only_another_tenant_has_is_not_broadcast(shop, sent):
     shop.as_task("acme", lambda: shop.app.control.revoke(ID, terminate=True))
     assert sent == []
     shop.as_task("acme", lambda: shop.app.control.revoke([ID, "ordinary-1"]))
-    assert [(one["task_id"], "ordinary-1" in one[OF_ONE_TENANT]) for one in sent] == [(["ordinary-1"], True)]
+    assert [(one["task_id"], "ordinary-1" in one[STORED_IDS]) for one in sent] == [(["ordinary-1"], True)]
 
 
 def test_a_worker_does_not_store_a_tenants_broadcast_for_every_tenant(shop, monkeypatch):
@@ -223,5 +223,5 @@ def test_a_worker_does_not_store_a_tenants_broadcast_for_every_tenant(shop, monk
     monkeypatch.setattr(control, "in_background", lambda _name, call: call())
     service = SimpleNamespace(dispatcher=True, outbox=shop.outbox)
     state = SimpleNamespace(consumer=SimpleNamespace(outbox_service=service))
-    control._revoke(lambda *_, **__: None, state, task_id=[ID, "export-18"], **{OF_ONE_TENANT: [ID]})
+    control._revoke(lambda *_, **__: None, state, task_id=[ID, "export-18"], **{STORED_IDS: [ID]})
     assert (shop.ended(), shop.ended("export-18")) == (set(), {"globex"})

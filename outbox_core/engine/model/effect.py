@@ -23,6 +23,7 @@ from outbox_core.common.tags import only_tags
 from outbox_core.engine.model import states
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.repeats import LaunchName
+from outbox_core.engine.model.revocations import ALREADY_CALLED
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import InvariantError
 
@@ -512,8 +513,10 @@ class NewTask:
     """Whether a schedule has made it. Its document must then be kept, so that the call is not stored again."""
     called_at: datetime | None = None
     """When it was called. An earlier revocation of its id does not apply to it."""
+    has_given_id: bool = False
+    """Whether the application has given its id, and so may have revoked it before making the call."""
     revoked: bool = False
-    """Whether it follows a task that was revoked, and so must not run."""
+    """Whether it was revoked before it is stored, or follows a task that was, and so must not run."""
     new_arguments: bool = False
     """Whether it is a retry for which the task has chosen other arguments than those of its run."""
     continues: tuple[str, ...] = ()
@@ -595,7 +598,8 @@ class NewTask:
         """Return the keys under which an earlier revocation of a follow-on or relayed task is remembered."""
         if not (self.follows or self.relayed):
             return []
-        return [task_key(scope, self.task_id) for scope in (self.tenant_id, ALL_TENANTS)]
+        scopes = [self.tenant_id, ALL_TENANTS, *([ALREADY_CALLED] if self.called_at else ())]
+        return [task_key(scope, self.task_id) for scope in scopes]
 
     def is_revoked(self, revocations: Mapping[str, datetime]) -> bool:
         """Return whether the call is revoked, given what `revocations_of` has returned for it."""
@@ -632,6 +636,8 @@ class StoredCall:
     """Whether it `is_named` and no worker has computed its keys yet."""
     deadline_at: datetime | None = None
     """When it is terminated."""
+    is_overdue: bool = False
+    """Whether its deadline had stopped it before this claim."""
     has_followers: bool = False
     """See `StoredEffect.has_followers`."""
     unique_key: str = ""

@@ -6,6 +6,9 @@ reads its revocations, unless the worker's last poll has shown that nothing was 
 
 That poll may be older than the revocation. B must therefore not return until it can mark the call as revoked, or until
 the workers' polls have seen the revocation.
+
+Celery's methods also revoke an id for which no call has been made yet. The sender of the later call applies such an
+early revocation, with `with_early_revocations` in `tasks/running/stopping.py`.
 """
 
 from __future__ import annotations

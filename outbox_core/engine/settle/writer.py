@@ -27,7 +27,7 @@ from outbox_core.engine.settle.refusals import REFUSALS, cause_of, fail_refused
 from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
 from outbox_core.engine.store.protocols import Marked
 from outbox_core.engine.store.unblocking import unblock
-from outbox_core.engine.workflows.chords import ChordState, ending_call, with_deferred_checks
+from outbox_core.engine.workflows.chords import ChordState, ending_call, past_deadline, with_deferred_checks
 from outbox_core.engine.workflows.ending import follow_ons_of_revoked
 from outbox_core.engine.workflows.store.undos import Undoing
 from outbox_core.engine.workflows.store.unread import log_unread
@@ -318,6 +318,7 @@ def settle_with(
         if effect.effect_id in marked.revoked and not _has_beaten_deadline(effects, one, task):
             own = follow_ons_of_revoked(runtime.entropy, effect, one.settlement, own)
         if task is not None:
+            own = past_deadline(own) if task.is_overdue else own
             own = undoing.start_if_due(task, effect.queue, own, has_failed_itself=one.settlement.is_of_task)
         calls += own
     return calls
@@ -334,7 +335,8 @@ def _has_beaten_deadline(effects: EffectWriter, finished: Finished, task: Stored
 def _depends_on_document(finished: Finished, marked: Marked) -> bool:
     """Return whether a task may have to be undone, or may have been stopped only by its deadline."""
     effect = finished.job.effect
-    may_be_overdue = effect.effect_id in marked.revoked and bool(effect.call and effect.call.deadline_at)
+    has_deadline = effect.call is not None and bool(effect.call.deadline_at or effect.call.is_overdue)
+    may_be_overdue = has_deadline and effect.effect_id in marked.revoked
     may_be_undone = effect.effect_id in marked.with_undo and finished.settlement.is_unsuccessful_end
     return may_be_overdue or may_be_undone or _may_leave_calls(finished)
 

@@ -16,11 +16,12 @@ from outbox_core.engine.keys.store.named_codec import named_fields
 from outbox_core.engine.keys.store.unique_codec import key_fields
 from outbox_core.engine.limits.charges import charge_fields, read_charges
 from outbox_core.engine.limits.lasting import LASTING_PERMIT, read_lasting_permit
-from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS
+from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS, OVERDUE
 from outbox_core.engine.model.effect import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
 from outbox_core.engine.model.matches import call_id_of
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.repeats import LaunchName
+from outbox_core.engine.model.revocations import UNTIL
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import StoredQueue
@@ -135,6 +136,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
             call = replace(call, lasting_permit=read_lasting_permit(document))
         if isinstance(document.get(DEADLINE_AT), datetime):
             call = replace(call, deadline_at=document[DEADLINE_AT])
+        if document.get(OVERDUE) is True:
+            call = replace(call, is_overdue=True)
         if (place is not None or DEADLINE_MS in document) and StoredEffect(document).has_followers:
             call = replace(call, has_followers=True)
 
@@ -287,7 +290,8 @@ def revocation_times(documents: Iterable[Mapping[str, Any]]) -> dict[str, dateti
         if one.get("at") != EPOCH:
             key = str(one["_id"]).removesuffix(LASTING)
             at = one.get("revoked_at", one.get("at"))
-            times[key] = max(at if isinstance(at, datetime) else _ALWAYS, times.get(key, EPOCH))
+            own = [time if isinstance(time, datetime) else _ALWAYS for time in (at, one.get(UNTIL, EPOCH))]
+            times[key] = max(*own, times.get(key, EPOCH))
     return times
 
 

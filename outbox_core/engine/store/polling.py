@@ -80,6 +80,12 @@ class LimitReads:
 
 
 _NO_LIMIT_READS = LimitReads()
+_LAST_REVOCATION: Stages = [
+    {"$match": {"at": {"$gt": EPOCH}}},
+    {"$sort": {"at": -1}},
+    {"$limit": 1},
+    {"$project": {"at": 1}},  # Senders apply an early revocation, so its end must not make claims read it.
+]
 
 
 class Polling:
@@ -207,7 +213,7 @@ def _poll_stages(
     pipeline = [
         *_sample(queues, now + horizon, limits.closed),
         _union(PAUSES, [{"$match": {"lifted_at": None}}, {"$project": {"over": IS_OVER}}]),
-        _union(REVOCATIONS, [{"$match": {"at": {"$gt": EPOCH}}}, {"$sort": {"at": -1}}, {"$limit": 1}]),
+        _union(REVOCATIONS, _LAST_REVOCATION),
         _union("ticks", [{"$match": {"_id": {"$in": ["drain", "sweep"]}}}, {"$set": {"now": NOW}}]),
         _union("event_sequences", _undrained(patience)),
         _union(_EFFECTS, _blocked(patience), source="blocked"),

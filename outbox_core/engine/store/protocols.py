@@ -142,6 +142,9 @@ class EffectWriter(Protocol):
     def revocation_times(self, effect_ids: Collection[str]) -> Mapping[str, datetime]:
         """Return the time of the latest revocation of each of these tasks, omitting any that were never revoked."""
 
+    def revoked_early(self, effect_ids: Collection[str]) -> Collection[str]:
+        """Return those of the tasks whose ids have an early revocation that has not ended."""
+
     def is_uncommitted(self, task_ids: Collection[str]) -> bool:
         """Return whether an open transaction has stored one of these calls. Up to 1,000 ids and tenants are tried."""
 

@@ -19,7 +19,7 @@ RESULTS = "results"
 
 TASK_FIELDS = (
     "tenant_id", "event_id", "state", "outcome", "result", "revoked", "claim_id", "claimed_by", "last_error",
-    "traceback", "updated_at", "waits_for", "done_at", "has_undo",
+    "traceback", "updated_at", "waits_for", "done_at", "has_undo", "overdue",
 )  # fmt: skip
 
 NOT_RELAYED = {"outcome": {"$ne": RELAYED}}

@@ -21,7 +21,9 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.engine.model.causes import current_cause
+from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.effect import Effect, NewTask
+from outbox_core.engine.model.outcomes import CANCELLED, DropReason
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.chord_writes import (
     ChordMember,
@@ -188,6 +190,18 @@ def failed_parts(
     """Return the calls that report members as failed, for when a task that they depend on has ended without a part."""
     parts = [Part(member.chord_id, member.task_id, succeeded=False, reason=reason) for member in members]
     return [check_call(entropy, tenant_id, queue, part) for part in parts]
+
+
+def past_deadline(calls: Sequence[NewTask]) -> list[NewTask]:
+    """Return the calls that follow an overdue task, with an error that says so in their reports of its cancellation."""
+    # This is how Celery encodes an exception. Workers of release 0.9.0 would take a new `reason` for another error.
+    error = {"exc_module": "celery.exceptions", "exc_type": "TaskRevokedError", "exc_message": [DEADLINE_PASSED]}
+    return [
+        replace(call, chord_write=replace(call.chord_write, value=plain_message(error)))
+        if isinstance(call.chord_write, Part) and call.chord_write.reason in {CANCELLED, DropReason.REVOKED}
+        else call
+        for call in calls
+    ]
 
 
 def stored_members(value: object) -> tuple[ChordMember, ...]:

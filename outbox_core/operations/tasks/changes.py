@@ -19,6 +19,7 @@ from outbox_core.engine.model.outcomes import CANCELLED
 from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.workflows.chords import past_deadline
 from outbox_core.engine.workflows.ending import (
     calls_after_operator,
     ending_canvas,
@@ -284,7 +285,8 @@ class TaskChanger:
     def _calls_after(self, row: StoredEffect, queue: StoredQueue) -> list[NewTask]:
         if row.queue.large == row.queue:
             queue = queue.large
-        return calls_after_operator(self._runtime.entropy, row, queue, CANCELLED)
+        calls = calls_after_operator(self._runtime.entropy, row, queue, CANCELLED)
+        return past_deadline(calls) if row.is_overdue else calls
 
     @cached_property
     def _workers(self) -> Sequence[Worker]:

@@ -15,6 +15,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.chunks import CHUNK_CHECK
 from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.model.revocations import UNTIL
 from outbox_core.engine.model.states import LIVE, UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import TOLERANT, estimated_now, is_stand_in, server_now
@@ -152,8 +153,9 @@ class MongoMaintenance:
             )
         }
 
-    def remember_revoked(self, keys: Sequence[str]) -> None:
-        writes = [UpdateOne({"_id": key}, {"$currentDate": {"at": True}}, upsert=True) for key in keys]
+    def remember_revoked(self, keys: Sequence[str], ahead: timedelta | None = None) -> None:
+        early = {"$set": {UNTIL: self.estimated_now() + ahead}} if ahead else {}
+        writes = [UpdateOne({"_id": key}, {"$currentDate": {"at": True}, **early}, upsert=True) for key in keys]
         with translated():
             self._database["revocations"].bulk_write(writes)
 

@@ -13,6 +13,7 @@ from outbox_core.common.ids import ALL_TENANTS, OWN_TASKS, TASKS, task_key
 from outbox_core.common.payload import stored_ids
 from outbox_core.engine.limits.store.limiters_codec import OPERATED
 from outbox_core.engine.model.effect import TASK
+from outbox_core.engine.model.revocations import ALREADY_CALLED
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import TOLERANT
@@ -152,7 +153,8 @@ class MongoTenantData:
         )
         keys = [key for one in ids for key in (result_key(one), f"celery-taskset-meta-{one}")]
         self._database[RESULTS].delete_many({"_id": {"$in": keys}})
-        self._database[REVOCATIONS].delete_many(revocations_filter(task_key(ALL_TENANTS, one) for one in ids))
+        revoked = (task_key(scope, one) for scope in (ALL_TENANTS, ALREADY_CALLED) for one in ids)
+        self._database[REVOCATIONS].delete_many(revocations_filter(revoked))
 
     def delete_mentions(self) -> None:
         own = {"$regex": of_tenant(self._tenant)}

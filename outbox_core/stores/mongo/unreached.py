@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateOne
 
+from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.call_messages import ENCODED
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.effect import STORE_CALLS, TASK
@@ -44,23 +45,26 @@ class MongoUnreached:
                 found |= {holder["_id"]: StoredEffect(holder) for holder in holders}
         return list(found.values())
 
-    def planned(self, task_ids: Collection[str]) -> set[str]:
+    def planned(self, task_ids: Collection[str], *, in_long_chains: bool = True) -> set[tuple[str, str]]:
         wanted = set(task_ids)
-        found: set[str] = set()
+        found: set[tuple[str, str]] = set()
         sources = ((EFFECTS, _OPEN, "message"), (CHORDS, {"succeeded": {"$ne": True}}, "body"))
         with translated():
             for name, is_open, _field in sources:
                 listing = {**is_open, "related": {"$in": list(wanted), "$exists": True}}
-                for one in self._database[name].find(listing, ["related"], hint="related"):
-                    found |= wanted.intersection(map(str, one["related"]))
+                for one in self._database[name].find(listing, ["tenant_id", "related"], hint="related"):
+                    listed = wanted.intersection(map(str, one["related"]))
+                    found |= {(task_id, stored_text(one, "tenant_id")) for task_id in listed}
+            missing = wanted.difference(task_id for task_id, _ in found)
             # A later step of a long chain lists only the nearest ids. The others are in its message.
-            for name, is_open, field in sources if wanted - found else ():
+            for name, is_open, field in sources if missing and in_long_chains else ():
                 long = {**is_open, "related": {"$exists": True}, f"related.{NEAREST}": {"$exists": True}}
-                for one in self._database[name].find(long, ["related", field]):
+                for one in self._database[name].find(long, ["tenant_id", "related", field]):
                     text = str(one.get(field))
                     if len(one["related"]) > NEAREST:
                         is_opaque = is_large(text) or ENCODED in text
-                        found |= {task_id for task_id in wanted - found if is_opaque or task_id in text}
+                        listed = {task_id for task_id in missing if is_opaque or task_id in text}
+                        found |= {(task_id, stored_text(one, "tenant_id")) for task_id in listed}
         return found
 
     def keep_revoked(self, keys: Sequence[str]) -> None:

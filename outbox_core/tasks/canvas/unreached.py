@@ -40,7 +40,7 @@ def held_members(store: Store) -> Iterator[NewTask]:
 def still_to_come(store: Store, task_ids: Collection[str]) -> set[str]:
     """Return the ids that a canvas may still call, if necessary after an operator's retry."""
     held = {one for call in held_members(store) for one in (call.task_id, *(call.place.later if call.place else ()))}
-    return held.intersection(task_ids) | store.unreached.planned(task_ids)
+    return held.intersection(task_ids) | {task_id for task_id, _ in store.unreached.planned(task_ids)}
 
 
 def review_revocations(store: Store) -> None:

@@ -21,7 +21,7 @@ from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.store.effects_codec import decode_as_claimed
 from outbox_core.engine.workflows.ending import storing_revoked
-from outbox_core.errors import TransientError
+from outbox_core.errors import OutboxError, TransientError
 from outbox_core.tasks.canvas.context import inline_error_links
 from outbox_core.tasks.canvas.never_called import store_never_called
 from outbox_core.tasks.canvas.plans import listed
@@ -33,11 +33,28 @@ from outbox_core.tasks.running.claimed import UNKNOWN, ClaimedTask
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.store import Stores
     from outbox_core.tasks.current import CurrentAttempt
 
 _LONGEST_RUN_S = 2.0
 """After this time, the remaining tasks get a new call, so that slow receivers reach no time limit together."""
+
+
+def reason_for_stop(stores: Stores, job: Job, otherwise: str) -> str:
+    """Return the text of a stopped run's TaskRevokedError. The store is read only for a call with a deadline."""
+    call = job.effect.call
+    if call is None:
+        return otherwise
+    is_overdue = call.is_overdue
+    if not call.revoked and call.deadline_at:
+        try:
+            stored = stores(job.effect.tenant_id).effects.relatives([job.effect.task_id])
+            is_overdue = any(task.is_overdue for task in stored)
+        except OutboxError:
+            is_overdue = call.deadline_at <= job.now()
+    return DEADLINE_PASSED if is_overdue else otherwise
 
 
 def announce_cancelled(outbox: Any, run: ClaimedTask, task_ids: Sequence[str]) -> None:

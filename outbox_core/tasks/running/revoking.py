@@ -7,6 +7,7 @@ import math
 from collections import defaultdict
 from contextvars import ContextVar
 from copy import copy
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -14,35 +15,37 @@ from celery.app.control import Control
 from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
 
-from outbox_core.common.ids import RANDOM_UUID
+from outbox_core.common.ids import ALL_TENANTS, RANDOM_UUID, task_key
 from outbox_core.common.user_code import SuppressErrors
 from outbox_core.common.wait_budget import without_budget
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.workers import CODE_FIELDS
 from outbox_core.engine.run.replaying import is_replaying
-from outbox_core.engine.run.running import assigned, tenants_to_search
+from outbox_core.engine.run.running import assigned, current_tenant, tenants_to_search
 from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import change_class
 from outbox_core.tasks.no_broker import has_no_broker
 from outbox_core.tasks.results import OutboxBackend, revoking_results
-from outbox_core.tasks.running.stopping import revoke_for_caller, valid_task_ids
+from outbox_core.tasks.running.owners import Owners, Target, find_owners, with_tenants
+from outbox_core.tasks.running.stopping import revoke_targets, valid_task_ids
 from outbox_core.tasks.sending.broker import broker_of
-from outbox_core.tasks.sending.notices import OF_ONE_TENANT, announce_revoked
+from outbox_core.tasks.sending.notices import STORED_IDS, announce_revoked
 from outbox_core.tasks.sending.postponed import limited_waits
+from outbox_core.tasks.sending.uncommitted import own_uncommitted
 from outbox_core.tasks.steps.outside import should_revoke
 from outbox_core.tasks.task import is_in_memory
 from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.engine.model.effect import Revoked
     from outbox_core.store import Store
     from outbox_core.tasks.waits import Wait
 
-_of_one_tenant: ContextVar[Collection[str]] = ContextVar("outbox_of_one_tenant", default=())
-"""Those ids of the `revoke` command being sent that stand for one tenant's call."""
+_stored_ids: ContextVar[Collection[str]] = ContextVar("outbox_stored_ids", default=())
+"""Those ids of the `revoke` command being sent whose revocations are stored."""
 
 
 class DurableControl(Control):
@@ -53,6 +56,7 @@ class DurableControl(Control):
 
         A termination is stored too, because a worker that is shutting down or reconnecting misses the broadcast.
         Workers know no tenants, so an id that stands for one tenant's call is not sent if another tenant has it.
+        Raises InvalidInputError, and revokes nothing, if it is not clear which tenant's call is meant.
         """
         if not should_revoke():
             return None
@@ -65,33 +69,38 @@ class DurableControl(Control):
             raise ConfigurationError("without a broker, terminate takes no destination, and only SIGTERM or SIGKILL")
         task_ids = list(maybe_list(task_id) or ())
         targets = _targets(task_ids)
-        of_one_tenant = {one for one, tenant_id in targets if None not in tenants_to_search(one, tenant_id)}
         outbox = self.app.outbox
         for target in targets:
             check_thread_lookup(outbox.runtime.checks, *target)
         has_store = outbox._has_store  # noqa: SLF001 - the same package
-        withheld = of_one_tenant if has_store else set()  # Until the store has shown that no other tenant has them.
+        # These are withheld until the store has shown that no other tenant has them.
+        withheld = {one for one, owner in targets if has_store and None not in tenants_to_search(one, owner)}
+        stored: list[str] = []
         revoked: list[Revoked] = []
         with limited_waits(self.app):
             try:
-                # The broadcast tells running workers of a call that is not stored yet, and those store the revocation.
-                for tenant_id in {tenant_id for _, tenant_id in targets} if has_store else ():
-                    ids = [one for one, owner in targets if owner == tenant_id]
-                    revoked += revoke_for_caller(outbox.store, outbox.runtime, ids, tenant_id, terminate=ends_run)
-                if withheld:
-                    withheld = _in_other_tenants(outbox.store, [one for one in targets if one[0] in withheld])
-            finally:
+                if has_store:
+                    owners = find_owners(outbox.store, outbox._rows_wait, valid_task_ids(task_ids))  # noqa: SLF001 - as above
+                    meant = with_tenants(targets, owners)
+                    revoke_early(outbox.store, targets, owners)
+                    revoked = revoke_targets(outbox.store, outbox.runtime, meant, terminate=ends_run)
+                    stored = list(owners.stored)
+                    withheld = _in_other_tenants(meant, owners.stored)
+            except InvalidInputError:
+                withheld = set(map(str, task_ids))
+                raise
+            finally:  # Ordinary tasks are revoked even if MongoDB is unavailable.
                 merged = {task.task_id for task in revoked} - set(map(str, task_ids))
                 if merged or withheld:  # Workers know a merged call by the id of its task.
                     task_id = task_ids = [one for one in (*task_ids, *merged) if str(one) not in withheld]
                 announced = [task for task in revoked if task.task_id not in withheld]
-                ordinary = set(map(str, task_ids)) - {task.task_id for task in revoked}
+                ordinary = set(map(str, task_ids)) - {task.task_id for task in revoked} - own_uncommitted(set(stored))
                 terminates = terminate and any(task.claimed for task in announced)
                 has_reason = ordinary or kwargs.get("reply") or (terminates and not ends_run)
                 needs_broker = has_broker and has_reason and (task_ids or not withheld)
                 replies = [{"outbox": {"ok": "the cancellation is stored"}}] if kwargs.get("reply") else None
                 if needs_broker:
-                    with without_budget(), assigned(_of_one_tenant, of_one_tenant):  # A slow broker is waited for.
+                    with without_budget(), assigned(_stored_ids, stored):  # A slow broker is waited for.
                         replies = super().revoke(task_id, destination, terminate, *args, **kwargs)
             self._store_results([task for task in announced if not (task.claimed or task.failed)])
             if announced and has_broker and not needs_broker:
@@ -115,8 +124,8 @@ class DurableControl(Control):
             return None
         if has_no_broker(self.app):
             return self._answer(command, *args, **options)
-        if command == "revoke" and (task_ids := _of_one_tenant.get()):
-            options["arguments"] = {**options["arguments"], OF_ONE_TENANT: sorted(task_ids)}
+        if command == "revoke" and (task_ids := _stored_ids.get()):
+            options["arguments"] = {**options["arguments"], STORED_IDS: sorted(task_ids)}
         broker = broker_of(self.app) if command == "revoke" or current_attempt.get() else None
         if broker is None or args or options.get("connection") or options.get("channel"):
             return super().broadcast(command, *args, **options)
@@ -167,28 +176,39 @@ class DurableControl(Control):
                 backend.call_with_deadline(partial(backend.mark_as_revoked, task.task_id, DropReason.REVOKED.value))
 
 
-def _targets(task_ids: Sequence[Any]) -> list[tuple[str, str | None]]:
+def revoke_early(store: Store, targets: Sequence[Target], owners: Owners) -> None:
+    """Remember the ids that no stored task has for as long as Celery does, so that later calls are cancelled.
+
+    `targets` are as the caller has given them. Without a tenant, a chosen id stands for a call of the caller's own.
+    Call this before `revoke_targets`, which then finds a call that has been stored meanwhile.
+    """
+    from celery.worker.state import REVOKE_EXPIRES  # noqa: PLC0415 - a sender does not need it
+
+    keys = []
+    for task_id, tenant_id in targets:
+        searched = tenants_to_search(task_id, tenant_id)
+        if not any(None in searched or owner in searched for owner in owners.stored[task_id]):
+            own = ALL_TENANTS if RANDOM_UUID.fullmatch(task_id) else current_tenant.get()
+            keys.append(task_key(tenant_id or own, task_id))
+    if keys:
+        store.maintenance.remember_revoked(keys, timedelta(seconds=REVOKE_EXPIRES))
+
+
+def _targets(task_ids: Sequence[Any]) -> list[Target]:
     """Return each id that a stored task can have, with the tenant of the result that is being revoked, or None."""
     owners = defaultdict(list)
     for result in revoking_results.get():
         tenant_id = getattr(result, "outbox_tenant", None)
         if tenant_id is None and isinstance(backend := getattr(result, "backend", None), OutboxBackend):
             tenant_id = backend.tenant
-        if not RANDOM_UUID.fullmatch(str(result.id)):
-            owners[str(result.id)].append(tenant_id)
-    return [(task_id, owner) for task_id in valid_task_ids(task_ids) for owner in owners.get(task_id, [None])]
+        owners[str(result.id)].append(tenant_id)
+    return [Target(task_id, owner) for task_id in valid_task_ids(task_ids) for owner in owners.get(task_id, [None])]
 
 
-def _in_other_tenants(store: Store, targets: Sequence[tuple[str, str | None]]) -> set[str]:
+def _in_other_tenants(meant: Sequence[Target], owners: Mapping[str, set[str]]) -> set[str]:
     """Return the ids that a tenant has which the caller does not mean. A worker would act on that tenant's call."""
-    owners = defaultdict(set)
-    for task in store.results.tasks([task_id for task_id, _ in targets], latest=True):
-        owners[task.task_id].add(task.tenant_id)
-    return {
-        task_id
-        for task_id, tenant_id in targets
-        if len(owners[task_id]) > 1 or owners[task_id].difference(tenants_to_search(task_id, tenant_id))
-    }
+    targets = set(meant)
+    return {task_id for task_id, tenants in owners.items() if any((task_id, one) not in targets for one in tenants)}
 
 
 def remaining_after_purge(app: Any, queues: Collection[str] = (), but: Collection[str] = ()) -> str:

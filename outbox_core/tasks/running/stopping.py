@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.ids import ALL_TENANTS, Id, as_id, is_event_id, split_key, task_key
+from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.effect import DEFAULT_TENANT, Revoked
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.matches import may_be_call_id
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES
-from outbox_core.engine.model.revocations import LONGEST_TRANSACTION, applies
+from outbox_core.engine.model.revocations import ALREADY_CALLED, LONGEST_TRANSACTION, applies
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE
 from outbox_core.engine.run.revocations import await_commit_or_polls
@@ -22,6 +24,7 @@ from outbox_core.engine.workflows.ending import storing_revoked
 from outbox_core.engine.workflows.store.unread import report_unread_signals
 from outbox_core.errors import OutboxError
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.tasks.running.owners import Target, is_generated
 from outbox_core.tasks.sending.uncommitted import calls_known_as, recent_tenants
 from outbox_core.tasks.sending.unwritten import revoke_unwritten
 from outbox_core.tasks.sql.merged import merged_into
@@ -32,6 +35,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.protocols import EffectWriter
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
@@ -49,24 +53,26 @@ def valid_task_ids(task_ids: Iterable[Id]) -> list[str]:
     return [task_id for task_id in map(as_id, task_ids) if is_event_id(task_id)]
 
 
-def revoke_for_caller(
-    store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, *, terminate: bool
-) -> list[Revoked]:
-    """Like `revoke_tasks`, for ids that the application has given. `tenants_to_search` says where they are looked for.
-
-    An id that the caller's own tenant has not stored is revoked there too, because its call may be uncommitted.
-    """
+def revoke_targets(store: Store, runtime: Runtime, targets: Sequence[Target], *, terminate: bool) -> list[Revoked]:
+    """Like `revoke_tasks`, for the ids that `with_tenants` has returned."""
+    by_tenant = defaultdict(list)
+    for task_id, tenant_id in targets:
+        by_tenant[tenant_id].append(task_id)
     revoke = partial(revoke_tasks, store, runtime, terminate=terminate)
-    confined = {task_id for task_id in task_ids if tenants_to_search(task_id, tenant_id) != (tenant_id,)}
-    revoked = revoke([task_id for task_id in task_ids if task_id not in confined], tenant_id)
-    if confined:
-        own_tenant = current_tenant.get()
-        revoked += revoke(sorted(confined), own_tenant)
-        if others := _others(list(confined), revoked):
-            own = {task.task_id for task in store.results.tasks(others, own_tenant, latest=True)}
-            own.update(merged_into(store.results, others, own_tenant))
-            revoked += revoke([task_id for task_id in others if task_id not in own], DEFAULT_TENANT)
-    return revoked
+    return [task for tenant_id, task_ids in by_tenant.items() for task in revoke(task_ids, tenant_id)]
+
+
+def with_early_revocations(effects: EffectWriter, runtime: Runtime, calls: Sequence[NewTask]) -> Sequence[NewTask]:
+    """Return the calls, and mark those whose ids have early revocations. A marked call is not merged with others."""
+    keys = [task_key(call.tenant_id, call.task_id) for call in calls if call.has_given_id]
+    if not keys:
+        return calls
+    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    revoked = retry_transient(runtime.clock, deadline, partial(effects.revoked_early, keys))
+    return [
+        replace(call, revoked=True, unique=None) if task_key(call.tenant_id, call.task_id) in revoked else call
+        for call in calls
+    ]
 
 
 def revoke_tasks(
@@ -121,7 +127,8 @@ def _revoke(
     from outbox_core.admin.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
 
     # First, for uncommitted calls and the steps of a chain that are not stored yet.
-    store.maintenance.remember_revoked([task_key(tenant_id or ALL_TENANTS, task_id) for task_id in task_ids])
+    of_any_tenant = [task_key(ALREADY_CALLED, one) for one in task_ids if tenant_id is None and not is_generated(one)]
+    store.maintenance.remember_revoked([*(_key(one, tenant_id) for one in task_ids), *of_any_tenant])
     # Before the tasks, because a match may make its call meanwhile.
     revoked = _revoke_matches(store, runtime, task_ids, tenant_id)
     tenants = store.maintenance.unfinished_tenants() if tenant_id is None else [tenant_id]
@@ -133,7 +140,7 @@ def _revoke(
     others = _others(task_ids, revoked)
     _not_found.extend(others)
     if others:  # A canvas may reach them, or an operator retry them, at any later time.
-        store.unreached.keep_revoked([task_key(tenant_id or ALL_TENANTS, task_id) for task_id in others])
+        store.unreached.keep_revoked([_key(task_id, tenant_id) for task_id in others])
     if others and may_have_workers(store):
         effects = store.group(_likely_tenants(tenants) if tenant_id is None else tenants).effects
         await_commit_or_polls(effects, runtime.clock, others)
@@ -152,6 +159,11 @@ def _revoke(
             report_unread_signals(tenant, [task.task_id])
         hint_queue(runtime.hints, task.tenant_id, task.queue)
     return revoked
+
+
+def _key(task_id: str, tenant_id: str | None) -> str:
+    """Return a revocation's key. Any tenant may choose an id later, so only a generated one is revoked in all."""
+    return task_key(tenant_id or (ALL_TENANTS if is_generated(task_id) else DEFAULT_TENANT), task_id)
 
 
 def _others(task_ids: Sequence[str], revoked: Sequence[Revoked]) -> list[str]:
@@ -173,14 +185,19 @@ def end_lately_revoked(store: Store, runtime: Runtime) -> None:
 
 
 def _end_revoked(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:
-    """A worker would drop these calls only when they are due, and they would hold their ordering keys until then."""
+    """A worker would drop these calls only when they are due, and they would hold their ordering keys until then.
+
+    This also ends a call whose sender has read the early revocations just before its own was stored.
+    """
     waiting = [task for task in store.results.tasks(task_ids) if task.is_unfinished and not task.is_revoked]
     for tenant_id in {task.tenant_id for task in waiting}:
         effects = store.tenant(tenant_id).effects
         own = effects.relatives([task.task_id for task in waiting if task.tenant_id == tenant_id])
         times = effects.revocation_times([task.effect_id for task in own])
         revoked = [task for task in own if task.in_transaction and applies(times.get(task.effect_id), task.created_at)]
-        revoke_tasks(store, runtime, [task.task_id for task in revoked], tenant_id)
+        early = effects.revoked_early([task.effect_id for task in own])
+        revoked += [task for task in own if task.effect_id in early and not task.claim_id]
+        revoke_tasks(store, runtime, sorted({task.task_id for task in revoked}), tenant_id)
 
 
 def await_polls_if_unknown(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:

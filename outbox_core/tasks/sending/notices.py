@@ -32,8 +32,8 @@ _logger = logging.getLogger("outbox.run")
 STORED = "outbox_stored"
 """The argument of a `revoke` command which says that its sender has stored the revocation."""
 
-OF_ONE_TENANT = "outbox_of_one_tenant"
-"""The argument of a `revoke` command that lists the ids which a worker must not revoke in every tenant."""
+STORED_IDS = "outbox_of_one_tenant"
+"""The argument of a `revoke` command that lists the ids which a worker needs to revoke only as ordinary tasks."""
 
 
 def send_sent_event(task: Any, call: NewTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:

@@ -85,6 +85,11 @@ def recent_tenants() -> list[str]:
     return list(dict.fromkeys(reversed(_tenants.copy())))
 
 
+def own_uncommitted(task_ids: Container[str]) -> set[str]:
+    """Return those of the ids whose calls the caller's own transaction has stored and not committed."""
+    return {call.ids[0] for call in recent_calls().copy() if call.ids[0] in task_ids and call.is_uncommitted()}
+
+
 def calls_known_as(task_ids: Container[str], tenant_id: str | None) -> list[str]:
     """Return the own ids of the caller's uncommitted unique calls whose results have one of these ids."""
     calls = [call for call in expecting_calls().copy() if call.expected_id in task_ids]

@@ -26,9 +26,13 @@ class UnwrittenCalls:
         """Note a call."""
         self._tenants_by_id.setdefault(call.task_id, set()).add(call.tenant_id)
 
+    def tenants(self, task_id: str) -> tuple[str, ...]:
+        """Return the tenants that have a call with this id."""
+        return tuple(self._tenants_by_id.get(task_id, ()))
+
     def revoke(self, task_id: str, tenant_id: str | None) -> None:
         """Note a revocation in one tenant or in all."""
-        owners = tuple(self._tenants_by_id.get(task_id, ()))
+        owners = self.tenants(task_id)
         self.revoked.update(task_key(owner, task_id) for owner in owners if tenant_id in {None, owner})
 
     def take(self, work: Sequence[_Work]) -> list[_Work | NewTask]:
@@ -50,6 +54,11 @@ def note_calls(work: Iterable[object]) -> None:
         for call in work:
             if isinstance(call, NewTask):
                 block.add(call)
+
+
+def unwritten_tenants(task_id: str) -> set[str]:
+    """Return the tenants for which the enclosing blocks hold a call with this id."""
+    return {tenant_id for block in enclosing_blocks.get() for tenant_id in block.tenants(task_id)}
 
 
 def revoke_unwritten(task_ids: Iterable[str], tenant_id: str | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from concurrent.futures import Future
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cache, partial
@@ -17,13 +18,16 @@ from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.errors import OutboxError
+from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
 from outbox_core.operations.tasks.lookup import rows_by_id
-from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
-from outbox_core.tasks.sending.notices import OF_ONE_TENANT, STORED
+from outbox_core.tasks.running.owners import Target, find_owners, is_generated, with_tenants
+from outbox_core.tasks.running.revoking import revoke_early
+from outbox_core.tasks.running.stopping import revoke_targets, valid_task_ids
+from outbox_core.tasks.sending.notices import STORED, STORED_IDS
 from outbox_core.tasks.task import is_durable
 from outbox_core.worker.celery.internals.consumer import wrap_command
+from outbox_core.worker.celery.request import EffectRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -49,7 +53,10 @@ def extend_panel() -> None:
 
 
 def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
-    """Also store the revocation, for senders that have no outbox, such as `celery control` and Flower."""
+    """Also store the revocation, for senders that have no outbox, such as `celery control` and Flower.
+
+    An id that several tenants have is refused, because Celery would end any run and overwrite any result that has it.
+    """
     task_ids = maybe_list(options.get("task_id")) or ()
     if options.get(STORED):  # The worker that claims the call stores its result.
         worker_state.revoked.update(task_ids)
@@ -58,15 +65,42 @@ def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
                 _logger.info("Terminating %s[%s], as requested", request.name, request.id)
                 request.terminate(state.consumer.pool, signal=options.get("signal"))
         return None
-    if (service := getattr(state.consumer, "outbox_service", None)) and service.dispatcher:
-        of_any_tenant = [task_id for task_id in task_ids if str(task_id) not in options.get(OF_ONE_TENANT, ())]
-        in_background("remote control", partial(_store_revocation, service.outbox, of_any_tenant))
-    return original(state, **options)
+    service = getattr(state.consumer, "outbox_service", None)
+    unstored = valid_task_ids(one for one in task_ids if str(one) not in options.get(STORED_IDS, ()))
+    if not (unstored and service and service.dispatcher):
+        return original(state, **options)
+    checked: Future[dict[str, str]] = Future()
+    in_background("remote control", partial(_store_revocation, service.outbox, unstored, checked))
+    refused = {}
+    running = [task_id for task_id in unstored if isinstance(worker_state.requests.get(task_id), EffectRequest)]
+    if running or not all(map(is_generated, unstored)):
+        try:
+            refused = checked.result(_REPLY_WAIT_S)
+        except TimeoutError:  # Ordinary tasks are revoked regardless, but a durable run may be any tenant's.
+            refused = {one: f"the run of task {one} is not ended, because MongoDB has not answered" for one in running}
+    if not refused:
+        return original(state, **options)
+    if others := [task_id for task_id in task_ids if str(task_id) not in refused]:
+        original(state, **{**options, "task_id": others})
+    return {"error": "; ".join(refused.values())}
 
 
-def _store_revocation(outbox: Outbox, task_ids: Sequence[str]) -> None:
+def _store_revocation(outbox: Outbox, task_ids: Sequence[str], checked: Future[dict[str, str]]) -> None:
+    """Revoke the ids that at most one tenant has. Before that, `checked` gets the refusal of each of the others."""
+    store = outbox.store
     try:
-        revoke_tasks(outbox.store, outbox.runtime, valid_task_ids(task_ids), None)
+        owners = find_owners(store, outbox._rows_wait, task_ids)  # noqa: SLF001 - not public
+        meant: list[Target] = []
+        refused = {}
+        for task_id in task_ids:
+            try:
+                meant += with_tenants([Target(task_id, None)], owners)
+            except InvalidInputError as error:
+                _logger.warning("a revocation is refused: %s", error)
+                refused[task_id] = str(error)
+        checked.set_result(refused)
+        revoke_early(store, [Target(task_id, None) for task_id, _ in meant], owners)
+        revoke_targets(store, outbox.runtime, meant, terminate=False)
     except OutboxError as error:
         _logger.warning("a revocation was not fully applied to durable tasks: %s", error)
 

@@ -34,6 +34,7 @@ from outbox_core.engine.model.states import DONE, DROP, SUSPEND, State
 from outbox_core.tasks.display import EMBEDDED
 from outbox_core.tasks.reprs import arguments_repr, exception_repr
 from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.running.cancelled import reason_for_stop
 from outbox_core.tasks.serialization import without_object_ids
 from outbox_core.worker.celery.internals.pool import RequestHooks, accepting_process, set_time_limits
 from outbox_core.worker.celery.pool_process import Reply, confirm_sigterm, run_call, run_job
@@ -353,7 +354,7 @@ class EffectRequest(OutboxRequest):
                 return  # It was killed in a handler after its commit, so the write above changes nothing.
             if self.killed and not isinstance(self.task.backend, OutboxBackend):
                 self.task.backend.forget(self.id)  # The run may have stored a success, which Celery would not replace.
-        self.announce_terminated(self._signum)
+        self.announce_terminated(reason_for_stop(self.app.outbox.tenant, self.work, "terminated"), self._signum)
         self.on_failure(_exception_info(error or Terminated()))
 
     def _fail_at_time_limit(self, error: TimeLimitExceeded) -> None:

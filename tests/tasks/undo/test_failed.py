@@ -1,5 +1,7 @@
 """A failed call that still has undos is cancelled by a revocation or its deadline, as by an operator."""
 
+from concurrent.futures import Future
+
 import pytest
 from celery import group
 
@@ -47,7 +49,7 @@ def pass_deadline(app):
 STOPS = {
     "revoke": lambda app: app.outbox.revoke("one"),
     "terminate": lambda app: app.outbox.revoke("one", terminate=True),
-    "control command": lambda app: _store_revocation(app.outbox, ["one"]),
+    "control command": lambda app: _store_revocation(app.outbox, ["one"], Future()),
     "deadline": pass_deadline,
 }
 each_stop = pytest.mark.parametrize("way", ["revoke", "deadline"])

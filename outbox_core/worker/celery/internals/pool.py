@@ -240,11 +240,11 @@ class RequestHooks(Request):
         """Make Celery call `terminate` once a process has accepted the request."""
         self._terminate_on_ack = (pool, signal)
 
-    def announce_terminated(self, signum: int) -> None:
+    def announce_terminated(self, reason: str, signum: int) -> None:
         """Send the event and the signal, and store the result, of a terminated task, once."""
         if not self._already_revoked:
             self._already_revoked = True
-            self._announce_revoked("terminated", terminated=True, signum=signum, expired=False)
+            self._announce_revoked(reason, terminated=True, signum=signum, expired=False)
 
     @property
     def given_reprs(self) -> tuple[Any, Any]:
