@@ -142,7 +142,7 @@ def test_a_revocation_lasts_until_its_canvas_reaches_the_task(app, kit, echo, sh
     kit.drain_and_run_all()
     assert (sent, app.outbox.progress("reminder").state) == ([], "cancelled")
     pass_days(app, kit, 40)
-    assert app.outbox.store.maintenance.revoked(["*|#task|reminder"]) == {}
+    assert app.outbox.store.maintenance.revoked(["default|#task|reminder"]) == {}
 
 
 def test_a_filter_never_retries_a_failed_task_that_was_revoked(app, kit):
