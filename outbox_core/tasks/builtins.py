@@ -46,6 +46,7 @@ from outbox_core.engine.keys.named import Named
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.chunks import Chunk, is_large, unpacked
+from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.effect import (
     ACCUMULATE,
     DISCARDED_CALL,
@@ -579,12 +580,14 @@ def _store_revoked(self: _OwnTask, *tasks: list[Any]) -> None:
     """Store the results of cancelled tasks, and send `task_revoked`. The backend "outbox" derives the results."""
     from outbox_core.tasks.running.cancelled import announce_cancelled  # noqa: PLC0415 - a sender does not need it
 
+    stored = self.attempt.run.store.effects.relatives([task_id for task_id, _, _ in tasks])
+    reasons = {task.task_id: DEADLINE_PASSED for task in stored if task.is_overdue}
     for task_id, bot_id, reply_to in tasks:
         handler = self.app.outbox.tasks.get(bot_id)
         backend = handler.task.backend if handler else self.backend
         if reply_to is not None and not isinstance(backend, OutboxBackend):
             request = Context(id=task_id, task=bot_id, correlation_id=task_id, reply_to=reply_to or None)
-            backend.mark_as_revoked(task_id, CANCELLED, request=request)
+            backend.mark_as_revoked(task_id, reasons.get(task_id, CANCELLED), request=request)
     # Last, because a retry after an error of the backend would send the signals again.
     announce_cancelled(self.app.outbox, self.attempt.run, [task_id for task_id, name, _ in tasks if name])
 

@@ -29,6 +29,7 @@ from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
 from outbox_core.common.times import real_monotonic
 from outbox_core.engine.keys.unique import receipt_key
 from outbox_core.engine.model.chunks import is_large, split
+from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.run.running import assigned, current_tenant, tenants_to_search
@@ -276,7 +277,7 @@ class OutboxBackend(KeyValueHooks):
         outcome = row.outcome if row.state == State.DONE else DISCARDED
         done = {"date_done": row.updated_at.isoformat() if row.updated_at else None}
         if outcome in _REVOKED or (row.is_match and outcome != DISCARDED):
-            return _meta(states.REVOKED, TaskRevokedError(outcome), **done)
+            return _meta(states.REVOKED, TaskRevokedError(DEADLINE_PASSED if row.is_overdue else outcome), **done)
         stored = self._decoded(row.result)
         if outcome == DELIVERED:
             return stored if stored["status"] in states.READY_STATES else _meta(states.SUCCESS, **done)
@@ -302,7 +303,8 @@ class OutboxBackend(KeyValueHooks):
 
     def _waiting(self, row: StoredEffect) -> Meta:
         if row.is_revoked:
-            return _meta(states.REVOKED, TaskRevokedError(DropReason.REVOKED.value))
+            reason = DEADLINE_PASSED if row.is_overdue else DropReason.REVOKED.value
+            return _meta(states.REVOKED, TaskRevokedError(reason))
         stored = self._decoded(row.result)
         if row.waits_for:
             return _meta(states.STARTED) if stored["status"] in {states.PENDING, states.RETRY} else stored

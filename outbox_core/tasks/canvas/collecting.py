@@ -41,6 +41,7 @@ from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas,
 from outbox_core.tasks.no_broker import require_broker
 from outbox_core.tasks.results import bind_to_tenants, tenants_of_chosen_ids
 from outbox_core.tasks.sending.calls import build_call
+from outbox_core.tasks.sending.given_ids import noting_new_ids
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.postponed import limited_waits
 from outbox_core.tasks.sending.producer import bounded_producer, with_producer
@@ -166,6 +167,7 @@ def extend_canvas() -> None:
 
 
 def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
+    @noting_new_ids
     @wraps(original)
     def apply(signature: Any, /, *args: Any, **options: Any) -> Any:  # noqa: PLR0911 - one for each way to send
         app = unproxied(signature.app)

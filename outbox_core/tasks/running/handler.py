@@ -37,6 +37,7 @@ from outbox_core.tasks.headers import RESULTS_OF, as_fields, tracing_headers
 from outbox_core.tasks.internals import default_options
 from outbox_core.tasks.running.attempt import REVOKED, Attempt
 from outbox_core.tasks.running.batch import QUIET_TRACER, Tracers, run_batch
+from outbox_core.tasks.running.cancelled import reason_for_stop
 from outbox_core.tasks.running.charging import charge_newer_arguments, completed_charges
 from outbox_core.tasks.running.claimed import needs_keys, to_limits
 from outbox_core.tasks.running.logs import adjust_tracer_record
@@ -221,7 +222,7 @@ class Handler:
         attempt, request = begun
         try:
             outcome = attempt.trace(self._tracer, request)
-            return self._drop(Context(request), DropReason.REVOKED) if outcome == REVOKED else outcome
+            return self._drop(run, Context(request), DropReason.REVOKED) if outcome == REVOKED else outcome
         finally:
             if exchange is not None:
                 exchange.traced = attempt.traced
@@ -261,7 +262,7 @@ class Handler:
                 _logger.warning(
                     "task %s[%s]: a newer debounced call supersedes its retry", self.task.name, request["id"]
                 )
-                return self._drop(Context(request), DropReason.REVOKED)
+                return self._drop(run, Context(request), DropReason.REVOKED)
         return _load_chord_results(attempt, request) or (attempt, request)
 
     def _report_skipped(self, run: ClaimedTask, request: Mapping[str, Any]) -> None:
@@ -306,13 +307,14 @@ class Handler:
             raise
         except catchable() as error:  # decoders of registered types are user code
             if reason := drop_reason(run.effect, run.now()):
-                return self._drop(Context(id=run.effect.task_id), reason)
+                return self._drop(run, Context(id=run.effect.task_id), reason)
             if isinstance(error, MissingChunkError) and run.now() - run.effect.created_at < _CHUNK_WAIT:
                 raise TransientError(f"the call waits for its chunks: {error}") from error
             return unreadable(error)
         revoked = run.call.revoked or is_stamped
         if is_stamped or (not outline and (revoked or expired)):
-            return self._drop(Context(self._with_reprs(request)), DropReason.REVOKED if revoked else DropReason.EXPIRED)
+            reason = DropReason.REVOKED if revoked else DropReason.EXPIRED
+            return self._drop(run, Context(self._with_reprs(request)), reason)
         return request
 
     def context(self, run: ClaimedTask) -> Context:
@@ -382,13 +384,14 @@ class Handler:
             },
         }
 
-    def _drop(self, request: Context, reason: DropReason) -> Dropped:
+    def _drop(self, run: ClaimedTask, request: Context, reason: DropReason) -> Dropped:
         task = self.task
         expired = reason is DropReason.EXPIRED
         _logger.info("discarding %s task %s[%s]", reason, task.name, request.id)
         try:
             store = not request.ignore_result or task.store_errors_even_if_ignored
-            task.backend.mark_as_revoked(request.id, reason.value, request=request, store_result=store)
+            text = reason_for_stop(task.app.outbox.tenant, run.job, reason.value)
+            task.backend.mark_as_revoked(request.id, text, request=request, store_result=store)
         except Exception:  # Each result backend has its own errors.
             _logger.exception("task %s[%s]: the result backend failed", task.name, request.id)
         signals.task_revoked.send(task, request=request, terminated=False, signum=None, expired=expired)

@@ -51,6 +51,7 @@ from outbox_core.tasks.sending.broker import Broker
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.confirming import confirmed
 from outbox_core.tasks.sending.deferring import note_call
+from outbox_core.tasks.sending.given_ids import with_given_id
 from outbox_core.tasks.sending.joining import is_in_transaction
 from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.notices import send_sent_event
@@ -310,6 +311,7 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     if not (attempt and attempt.task is task and _is_own_call(options)):  # It keeps the running call's unique key.
         check_merging(task, options, has_arguments=bool(args or kwargs), chosen_id=chosen_id)
     call = build_call(task, tenant, args, kwargs, options, chosen_id=chosen_id, publication=publication)
+    call = with_given_id(call) if chosen_id else call
     result = (options.get("result_cls") or task.AsyncResult)(call.task_id)
     if call.unique:
         if needs_reply:

@@ -21,7 +21,7 @@ from outbox_core.errors import (
 )
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
 from outbox_core.tasks.current import current_step
-from outbox_core.tasks.running.stopping import end_own_revoked
+from outbox_core.tasks.running.stopping import end_own_revoked, with_early_revocations
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.staged_calls import confirm_results
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
@@ -46,6 +46,7 @@ def enqueue_tasks(
     Returns the ids that were stored already, or None if a lost response hides that. Raises as an append does.
     """
     effects = store.writer(list(dict.fromkeys(task.tenant_id for task in tasks)))
+    tasks = with_early_revocations(effects, runtime, tasks)
     if within is None:
         if any(task.unique for task in tasks):
             return _enqueue_unique(store, effects, runtime, tasks)

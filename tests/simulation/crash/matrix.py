@@ -49,6 +49,7 @@ READS = frozenset(
         "effects.without_keys",
         "effects.overtaken",
         "effects.revocation_times",
+        "effects.revoked_early",
         "effects.revocations_of",
         "effects.suspended_tasks",
         "effects.is_uncommitted",

@@ -372,6 +372,7 @@ ATTACKS: dict[str, Attack] = {
     "effects.end_call": (lambda acme, v: acme.effects.end_call(v.harness.other.effects.caller("t"), 0, _STEP), False),
     "effects.unread_signals": (lambda acme, _: acme.effects.unread_signals(["other|#task|t"]), {}),
     "effects.revocation_times": (lambda acme, _: acme.effects.revocation_times(["other|#task|t"]), {}),
+    "effects.revoked_early": (lambda acme, _: acme.effects.revoked_early(["other|#task|t"]), set()),
     "effects.is_uncommitted": (lambda acme, _: acme.effects.is_uncommitted(["t"]), False),
     "effects.estimated_now": (lambda acme, _: bool(acme.effects.estimated_now()), True),
     "effects.relatives": (lambda acme, _: acme.effects.relatives(["t"]), []),
