@@ -8,15 +8,23 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.engine.model.stored_queues import StoredQueue
 
 MAX_OVERDUE = 5_000
+
+LOCKING_CLAIM = "locking_claim"
+"""The field with the id of an effect's last claim that has held a lock, which is a limit with a concurrency of 1."""
+
+
+def holds_lock(document: Mapping[str, Any]) -> bool:
+    """Return whether the current claim of an effect holds a lock."""
+    return LOCKING_CLAIM in document and document[LOCKING_CLAIM] == document.get("claim_id")
 
 
 class Held(NamedTuple):
@@ -56,15 +64,15 @@ class Ends(StrEnum):
     """Which runs a worker ends when it cannot renew their leases."""
 
     ORDERED = "ordered"
-    """Only the runs that have an ordering key. This is the default, because an outage restarts every ended run."""
+    """Only the runs that have an ordering key or a lock. It is the default, as an outage restarts every ended run."""
     LIMITED = "limited"
     """Only the runs that have a separate queue, as under a limit, or an ordering key."""
     ALL = "all"
     """Every run. Under TENANT_SLOTS, every run counts as limited."""
 
-    def covers(self, queue: StoredQueue, ordering_key: str) -> bool:
+    def covers(self, queue: StoredQueue, ordering_key: str, *, holds_lock: bool) -> bool:
         """Return whether the run of an effect with this stored queue and ordering key is ended."""
-        return self is Ends.ALL or bool(ordering_key or (self is Ends.LIMITED and queue.task))
+        return self is Ends.ALL or holds_lock or bool(ordering_key or (self is Ends.LIMITED and queue.task))
 
 
 class LeaseStore(Protocol):

@@ -1,4 +1,6 @@
-"""End the ordered runs whose leases cannot be renewed and, with END_UNRENEWED_RUNS=on, the limited ones too.
+"""End the runs that must not overlap others, if their leases cannot be renewed.
+
+By default, these are the runs with an ordering key or a concurrency of 1. END_UNRENEWED_RUNS=on adds all limited runs.
 
 Suppose that worker A loses its connection to MongoDB while it runs `set_price`, which has an ordering key. Worker B
 reclaims the effect when the lease expires, and runs it and then the key's next call. A ends its run first, so that it
@@ -88,7 +90,11 @@ class Cutoff:
         return _CHECK_S if running else IDLE
 
     def _covered(self) -> list[Job]:
-        return [job for job in self._held.running() if self._ends.covers(job.effect.queue, job.effect.ordering_key)]
+        return [
+            job
+            for job in self._held.running()
+            if self._ends.covers(job.effect.queue, job.effect.ordering_key, holds_lock=job.effect.holds_lock)
+        ]
 
 
 def _lease_ends(job: Job) -> float:

@@ -27,6 +27,7 @@ from outbox_core.common.payload import stored_ids
 from outbox_core.engine.limits.charges import unchanged_charges
 from outbox_core.engine.model import states
 from outbox_core.engine.model.effect import MALFORMED_ROW, SUSPECT_ATTEMPTS, Claim, Effect
+from outbox_core.engine.model.leases import LOCKING_CLAIM
 from outbox_core.engine.model.order import EPOCH, batchable_ids, candidate_limit, in_run_order, select_candidates
 from outbox_core.engine.model.outcomes import TransitionValues, bounded
 from outbox_core.engine.model.states import State
@@ -143,6 +144,8 @@ class Claiming(EffectCollections):
             update[0]["$set"]["batch_size"] = own_entry(Counter(row["tenant_id"] for row in candidates), "$tenant_id")
         if may_be_parked:
             update[0]["$set"] |= UNPARKED
+        if locking := {row["_id"]: claim_id for row in candidates if row.get("is_lock")}:
+            update[0]["$set"][LOCKING_CLAIM] = own_entry(locking)
         if reserved and reserved.lasting:
             update.append(entering(reserved.lasting))
         known = [row["document"] for row in candidates if row.get("document") and row["_id"] in chosen]

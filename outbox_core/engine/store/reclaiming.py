@@ -17,7 +17,7 @@ import pymongo
 from outbox_core.common.limits import MAX_STOPPED_WORKERS
 from outbox_core.common.payload import stored_count, stored_text
 from outbox_core.engine.model import states
-from outbox_core.engine.model.leases import Held, Renewal
+from outbox_core.engine.model.leases import LOCKING_CLAIM, Held, Renewal, holds_lock
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
@@ -139,7 +139,8 @@ class Reclaiming(EffectCollections):
     def _expired(self, except_worker: str, only: Collection[str] | None) -> Sequence[Mapping[str, Any]]:
         """Return the claimed effects whose leases have expired, as selected by the arguments of `reclaim`."""
         query = {"tenant_id": self._tenants, "state": State.CLAIMED.value, "claimed_by": {"$ne": except_worker}, **DUE}
-        find = partial(self._find, EFFECTS, fields=["claimed_by", "queue", "ordering_key", "spared"], lenient=True)
+        fields = ["claimed_by", "queue", "ordering_key", "spared", "claim_id", LOCKING_CLAIM]
+        find = partial(self._find, EFFECTS, fields=fields, lenient=True)
         if only is not None:
             return find({"_id": {"$in": list(only)}, **query}, hint=BY_ID, batch_size=len(only) + 1)
         limit = self._limits.claim_batch
@@ -159,7 +160,11 @@ class Reclaiming(EffectCollections):
             effect["_id"]
             for effect in expired
             if (runs := ends.get(stored_text(effect, "claimed_by")))
-            and runs.covers(StoredQueue.parse(stored_text(effect, "queue")), stored_text(effect, "ordering_key"))
+            and runs.covers(
+                StoredQueue.parse(stored_text(effect, "queue")),
+                stored_text(effect, "ordering_key"),
+                holds_lock=holds_lock(effect),
+            )
             and stored_count(effect, "spared") < self._limits.max_effect_attempts
         ]
 

@@ -112,6 +112,21 @@ def test_by_default_only_ordered_runs_end_and_use_no_attempt(harness, tenant_slo
     assert [harness.row(job.effect.effect_id)["attempts"] for job in jobs] == [0, 1, 1]
 
 
+def test_by_default_a_run_under_a_lock_ends_and_uses_no_attempt(harness):
+    worker, ended = Worker(harness, "me"), []
+    cutoff = cutoff_of(worker, ended, end_unrenewed_runs=None)
+    locked, was_locked = worker.start(), worker.start()
+    locked.effect = replace(locked.effect, holds_lock=True)
+    for job in (locked, was_locked):
+        harness.change("trigger_effects", job.effect.effect_id, locking_claim=locked.claim_id)
+    harness.advance(timedelta(seconds=26))
+    cutoff.step()
+    assert ended == [locked]
+    harness.advance(LEASE)
+    assert harness.acme.effects.reclaim() == 2
+    assert [harness.row(job.effect.effect_id)["attempts"] for job in (locked, was_locked)] == [0, 1]
+
+
 def test_the_loops_are_woken_only_by_a_run_that_may_have_to_be_ended(harness, monkeypatch):
     worker, woken = Worker(harness, "me"), []
     monkeypatch.setattr(Loop, "wake", lambda loop: woken.append(loop))  # noqa: PLW0108 - it must bind as a method

@@ -167,7 +167,7 @@ class ClaimAttempt:
 
     def _claim_permitted(self, calls: Sequence[Candidate], claim_id: str) -> Claim:
         runtime = self._runtime
-        rows = [row for call in calls for row in call.rows]
+        rows = [{**row, "is_lock": self._is_lock(call)} for call in calls for row in call.rows]
         is_batch = self._rules.flow.batch is not None
         may_be_parked = self._rules.may_park or any(call.line for call in calls)
         tenant_ids = list(dict.fromkeys(call.tenant_id for call in calls))
@@ -183,6 +183,14 @@ class ClaimAttempt:
         )
         with_rate = frozenset(call.tenant_id for call in calls if any(limit.quota.rate for limit in call.limits))
         return replace(claim, tenants_with_rate=with_rate)
+
+    def _is_lock(self, call: Candidate) -> bool:
+        """Return whether a call starts under a concurrency of 1, with the overrides that are in force."""
+        quotas = [limit.quota for limit in call.limits if not limit.is_slots]
+        lasting = self._rules.flow.lasting
+        if lasting and not any(quota.is_lasting for quota in quotas):  # It resumes with the permit that it has.
+            quotas.append(self._runtime.controls.stored.applied(lasting))
+        return any(quota.concurrency == 1 for quota in quotas)
 
     # Whether to claim again at once
 
