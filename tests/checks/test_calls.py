@@ -136,39 +136,6 @@ def test_map_ignores_options_passes_for_a_group_and_for_a_rate_limit(shop):
     assert sorted(shop.runs) == [1, 2, 3]
 
 
-@pytest.mark.parametrize(
-    "call",
-    [
-        lambda task, _other: task.apply_async((1,), task_id="chosen"),
-        lambda task, other: task.apply_async((1,), link_error=other.si()),
-        lambda task, _other: group(task.s(1), task.s(1)).delay(),
-        lambda task, other: chain(other.si(), task.si(1)).delay(),
-    ],
-)
-def test_unique_call_not_merged_fires(shop, call):
-    task = shop.task(**EXCLUSIVE)
-    other = shop.task("shop.other")
-    with shop.failing("unique-call-not-merged:shop.work"):
-        call(task, other)
-    assert not shop.kit.effects()
-
-
-def test_unique_call_not_merged_passes_for_a_retry_a_subscriber_and_calls_that_cannot_overlap(shop):
-    def retried(self, user_id):
-        if not self.request.retries:
-            raise self.retry(countdown=1)
-        shop.runs.append(user_id)
-
-    shop.task("shop.retried", retried, bind=True, **EXCLUSIVE).delay(1)
-    shop.task("shop.ordered", ordering_key=str, **EXCLUSIVE).apply_async((2,), task_id="two")
-    shop.task("shop.waiting", unique_key=str).apply_async((3,), task_id="three")
-    subscriber = shop.task("shop.subscriber", unique_key="all", unique_until="finished")
-    shop.outbox.subscribe("default", "orders", subscriber, types=["order.placed"])
-    shop.outbox.publish("order.placed")
-    shop.kit.run_to_the_end()
-    assert len(shop.runs) == 4
-
-
 def test_a_unique_workflow_may_restart_itself_and_later_calls_still_merge_into_it(shop):
     def mailer(self):
         shop.runs.append(self.step.wait_for("mail"))

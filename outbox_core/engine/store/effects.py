@@ -15,6 +15,8 @@ from outbox_core.common.transactions import is_in_memory
 from outbox_core.engine.keys.store.named_mongo import NamedCalls
 from outbox_core.engine.keys.store.ordering_mongo import Ordering
 from outbox_core.engine.keys.store.staged_mongo import StagedCalls
+from outbox_core.engine.keys.store.turns_mongo import Turns
+from outbox_core.engine.keys.turns import UNSHARED
 from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
 from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS, OVERDUE, inherited_deadline
 from outbox_core.engine.model.effect import Effect, Enqueued, Holder
@@ -68,6 +70,7 @@ class MongoEffectStore(
     NamedCalls,
     Pausing,
     StagedCalls,
+    Turns,
     UndoWrites,
     Chords,
 ):
@@ -154,7 +157,7 @@ class MongoEffectStore(
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
         fields = ["tenant_id", *_KEPT_OF_KEY, "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
         fields += ["bot_id", "origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS]
-        fields += [OVERDUE, TAGS, *STREAM_FIELDS, "updated_at", "replaced_calls"]
+        fields += [OVERDUE, TAGS, *STREAM_FIELDS, "updated_at", "replaced_calls", UNSHARED]
         fields += [f"trace.{name}" for name in CALLERS_ENTRIES]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))

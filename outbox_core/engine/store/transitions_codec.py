@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS, SHORTEST_RETENTION
+from outbox_core.engine.keys.turns import AWAITS_KEY
 from outbox_core.engine.limits.charges import charge_update
 from outbox_core.engine.limits.lasting import LASTING_PERMIT, LastingPermit
 from outbox_core.engine.limits.lines import LINE
@@ -264,6 +265,7 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
         is_unique = {"$gte": ["$unique_key", "0"]}  # A key is hexadecimal, and UNMERGED sorts before the digits.
         fields["unique_key"] = {"$cond": [is_unique, "$unique_key", "$$REMOVE"]}
         fields["may_have_run"] = {"$cond": [is_unique, True, "$may_have_run"]}
+        fields[AWAITS_KEY] = {"$cond": [is_unique, True, "$$REMOVE"]}  # Another task may have its key by now.
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
         fields |= {"terminated": "$$REMOVE", OVERDUE: "$$REMOVE", "step_retries": "$$REMOVE"}
         fields |= {"in_transaction": "$$REMOVE", "refusals": "$$REMOVE", "without_undo": "$$REMOVE"}

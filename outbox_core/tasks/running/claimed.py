@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from outbox_core.common.caching import unlocked_property
+from outbox_core.engine.keys.turns import is_line
 from outbox_core.engine.limits.lasting import held_limit_text
 from outbox_core.engine.limits.quotas import limit_of
 from outbox_core.engine.model.causes import (
@@ -219,10 +220,15 @@ class ClaimedTask:
         return self.job.claim
 
     @property
+    def ordering_key(self) -> str:
+        """The ordering key that the application has given it, or ""."""
+        return "" if is_line(self.effect.ordering_key) else self.effect.ordering_key
+
+    @property
     def held_keys(self) -> list[str]:
         """Its ordering key and the key of its lasting limit, which the tasks that it waits for cannot have."""
         permit = self.call.lasting_permit
-        return [key for key in (self.effect.ordering_key, permit and limit_of(permit.limiter)) if key]
+        return [key for key in (self.ordering_key, permit and limit_of(permit.limiter)) if key]
 
     def extend_lease(self, lease: timedelta) -> None:
         """Make the lease last at least this long from now. Raises ClaimLostError."""

@@ -13,6 +13,7 @@ from outbox_core.common.checks import checks_of
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.ids import TASKS, as_id, is_built_in, require_event_id, require_id, task_bot_id
 from outbox_core.engine.keys.named import Named
+from outbox_core.engine.keys.turns import KEYLESS
 from outbox_core.engine.limits.lasting import KEY_AFTER_PERMIT, has_key_and_permit
 from outbox_core.engine.model.causes import trace_of_call
 from outbox_core.engine.model.chunks import MOVED_BYTES
@@ -177,7 +178,7 @@ def _build(
     fields = {**request, **embedded, "args": args, "kwargs": kwargs}
     message, chunks = encode_call(fields, serializer, runtime.limits, tenant_id, inline=_inline_bytes(results))
     bot_id = task_bot_id(task.name)
-    may_merge = merging is not None and not deadline and not undo
+    keyless = {KEYLESS: "1"} if unique is None and "unique_key" in options else {}
     with runtime.spans.enqueue(tenant_id, task_id) as trace:
         return NewTask(
             tenant_id=tenant_id,
@@ -186,7 +187,7 @@ def _build(
             message=message,
             queue=task.outbox_flow.stored_queue(options["queue"], bot_id),
             default_queue=default_queue_of(task.app),
-            named=_named(options, may_merge=may_merge) if task.outbox_remote else None,
+            named=_named(options, may_merge=bool(merging) and not (deadline or undo)) if task.outbox_remote else None,
             key=key,
             unique=unique,
             rank=options.get(RANK) or rank_of(task.app, options.get("priority", 0)),
@@ -198,7 +199,7 @@ def _build(
             replaces=bool(options.get("replaced_task_nesting")),
             members=members,
             place=place_of_call(task.app, task.name, options),
-            trace={**trace, **with_writer(trace_of_call(), tenant_id, task.name), **tags},
+            trace={**trace, **with_writer(trace_of_call(), tenant_id, task.name), **tags, **keyless},
             chunks=chunks,
             charges=charges,
         )

@@ -16,8 +16,10 @@ from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import as_id
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import require_synchronous
+from outbox_core.engine.model.deadlines import deadline_of
 from outbox_core.engine.model.effect import Unique
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.current import current_attempt
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
@@ -66,7 +68,7 @@ class UniqueOptions:
         return self.unique_key is not None and self.unique_until == "finished"
 
     def for_call(self, options: Mapping[str, Any], *, chosen_id: bool) -> UniqueOptions | None:
-        """Apply a call's options. Returns None if it must be a task of its own, because something waits for its id."""
+        """Apply a call's options. Returns None if it must be a task of its own, as when something waits for its id."""
         given = {name: options[name] for name in UNIQUE_OPTIONS if name in options}
         if _is_awaited(options, chosen_id=chosen_id):
             if given:
@@ -74,6 +76,8 @@ class UniqueOptions:
                     f"{next(iter(given))}: a call with a task_id or links, or in a chain, group or chord, "
                     "cannot be merged with others; remove the option"
                 )
+            return None
+        if self.is_exclusive and not given and (deadline_of(options) or options.get("undo") is not None):
             return None
         applied = replace(self, **given) if given else self
         if "unique_until" in given and applied.unique_key is None and not applied.debounce:
@@ -101,7 +105,7 @@ def _is_awaited(options: Mapping[str, Any], *, chosen_id: bool) -> bool:
 
 
 def check_merging(task: Any, options: Mapping[str, Any], *, has_arguments: bool, chosen_id: bool) -> None:
-    """Check for a call that is merged with unrelated ones, or that can run beside one that it should exclude."""
+    """Check for a call that is merged with unrelated ones, or for a replacement that would need two unique keys."""
     own: UniqueOptions = task.outbox_unique
     is_debounced = options.get("debounce") is not None and own.debounce is None
     if is_debounced and task.outbox_flow.batch:
@@ -116,16 +120,13 @@ def check_merging(task: Any, options: Mapping[str, Any], *, has_arguments: bool,
     if is_debounced and has_arguments and options.get("unique_key", own.unique_key) is None:
         detail = f"task {task.name}: a call has arguments and debounce, but no unique_key"
         checks_of(task.app).fail(Check.DEBOUNCE_WITHOUT_KEY, task.name, detail)
-    is_retry = bool(options.get("retries"))
-    if not is_retry and _is_awaited(options, chosen_id=chosen_id):
-        check_exclusive(task)
-
-
-def check_exclusive(task: Any) -> None:
-    """Check a call that has no ordering key and cannot be merged."""
-    if task.outbox_unique.is_exclusive and task.concurrency != 1:
-        detail = f'task {task.name} is unique until "finished"'
-        checks_of(task.app).fail(Check.UNIQUE_CALL_NOT_MERGED, task.name, detail)
+    attempt = current_attempt.get() if chosen_id and own.is_exclusive and task.concurrency != 1 else None
+    is_replacement = attempt and attempt.task is not task and options["task_id"] == attempt.run.effect.task_id
+    if attempt and is_replacement and attempt.run.call.unique_key:
+        raise InvalidInputError(
+            f"task {task.name} needs its own unique key, but as the replacement of {attempt.task.name} it would keep "
+            "that task's; call it with step.call"
+        )
 
 
 def _called(function: Any, args: Any, kwargs: Any) -> object:

@@ -90,9 +90,11 @@ _NEWER_FLAGS = {"outbox_core.engine.limits.quotas": ("per_key", "until")}
 """They also depend on its attributes. Earlier releases lacked these, so each counts only if it is set."""
 
 _DERIVED = {
-    "outbox_core.engine.model.effect": ("has_followers", "lasting_permit", "held_keys", "unique_key"),
+    "outbox_core.engine.model.effect": (
+        "has_followers", "lasting_permit", "held_keys", "unique_key", "awaits_key", "holds_lock",
+    ),
     "outbox_core.engine.pauses.scopes": ("is_automatic",),
-}
+}  # fmt: skip
 """Release 0.7.0 lacked these attributes, and they are set on stored objects too, so they never count."""
 
 

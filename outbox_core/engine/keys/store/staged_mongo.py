@@ -25,9 +25,10 @@ from outbox_core.engine.keys.store.staged_codec import (
     relayed_update,
     unstage_update,
 )
-from outbox_core.engine.keys.store.unique_codec import as_expressions, merged_fields, waits
+from outbox_core.engine.keys.store.unique_codec import as_expressions, merged_fields, takes, waits
 from outbox_core.engine.keys.store.unique_keys_mongo import TASK_FIELDS, UNIQUE_KEYS, KeyState, KeyWrite, newest_task
 from outbox_core.engine.keys.store.unique_mongo import UniqueWrites, launch_results, receipt_document
+from outbox_core.engine.keys.turns import AWAITS_KEY
 from outbox_core.engine.keys.unique import unique_of
 from outbox_core.engine.model.effect import DueEffect, MergedCalls
 from outbox_core.engine.model.revocations import applies
@@ -97,6 +98,8 @@ class StagedCalls(UniqueWrites):
         plan = _Plan(wakes)
         with_tasks = [key for key, documents in by_key.items() if documents[0]["key_in_use"]]
         states = self._key_states(with_tasks, transaction) if with_tasks else {}
+        if contended := [state for state in states.values() if state.is_contended]:
+            self._search_tasks(contended, transaction)
         for key, documents in by_key.items():
             self._plan(plan, states.get(key) or KeyState(key), documents, now, transaction)
         self._write_plan(plan, now, transaction)
@@ -154,7 +157,7 @@ class StagedCalls(UniqueWrites):
             if merge is None:
                 receiver = dict(document)
                 tasks.insert(0, receiver)
-                _plan_own_task(plan, document)
+                _plan_own_task(plan, document, awaits_key=state.is_contended)
                 continue
             merge.task.update(merge.fields)
             changes[merge.task["_id"]] |= merge.fields
@@ -169,7 +172,7 @@ class StagedCalls(UniqueWrites):
             if fields or task.get("merge"):
                 _plan_announcement(plan, task, now)
         if receiver is not None:
-            plan.keys.append(KeyWrite(state.key, receiver["event_id"], receiver["event_id"]))
+            plan.keys.append(KeyWrite(state.key, receiver["event_id"], receiver["event_id"], state.holder_id))
 
     def _expected_tasks(
         self, state: KeyState, documents: Sequence[Document], transaction: Transaction
@@ -213,7 +216,7 @@ def _merge_of(document: Document, tasks: Sequence[dict[str, Any]]) -> _Merge | N
         call = decode_staged_call(document)
         unique = unique_of(call)
         for task in tasks:
-            if not unique.may_join(task["event_id"], is_waiting=waits(task)):
+            if not takes(task, call):
                 continue
             if not waits(task) or _has_later_call(task, unique, document["created_at"]):
                 return _Merge(call, task, {})
@@ -234,11 +237,13 @@ def _has_later_call(task: Document, unique: Unique, called_at: datetime) -> bool
     return unique.debounce is not None and not (was_staged or was_seen) and task["updated_at"] > called_at
 
 
-def _plan_own_task(plan: _Plan, document: Document) -> None:
+def _plan_own_task(plan: _Plan, document: Document, *, awaits_key: bool) -> None:
     """Plan the update that turns a staged call into an ordinary unique task."""
     key = cast("StagedKey", StoredEffect(document).staged_key)
     update = [] if _has_own_key(document) else unstage_update()
     fields = {"unique_key": {"$literal": key.unique_key}, "merge": "$$REMOVE", "last_staged": 0, "updated_at": NOW}
+    if awaits_key:
+        fields[AWAITS_KEY] = True
     if plan.wakes and not _has_own_key(document):
         fields[WOKEN] = {"$literal": woken_value(0, stored_text(document, "queue"))}
     own = {"_id": document["_id"], "tenant_id": document["tenant_id"]}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.tags import TAGS, TRACED_TAGS, tag_fields
 from outbox_core.engine.keys.staged import unmerged
+from outbox_core.engine.keys.turns import AWAITS_KEY, UNSHARED
 from outbox_core.engine.keys.unique import expiry, unique_fields, unique_of
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, charge_fields
 from outbox_core.engine.limits.lines import LINE
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 STARTED = (
     "may_have_run", "attempts", "retries", "waiting_since", "waits_for", "steps", "replacement", "has_undo",
-    "undone_by",
+    "undone_by", UNSHARED,
 )  # fmt: skip
 """The fields that show that a waiting task has run before. Release 0.4.0 does not write `may_have_run`."""
 
@@ -44,12 +45,21 @@ def waits(task: Mapping[str, Any]) -> bool:
     return task["state"] not in (State.CLAIMED, State.DONE) and not any(task.get(name) for name in STARTED)
 
 
+def takes(task: Mapping[str, Any], call: NewTask) -> bool:
+    """Return whether a call may be merged into an unfinished task with its key. Only signals reach an unshared one."""
+    if task.get(UNSHARED) and not call.signal:
+        return False
+    return unique_of(call).may_join(task["event_id"], is_waiting=waits(task))
+
+
 def key_fields(call: NewTask, now: datetime) -> dict[str, Any]:
     """Return the fields that a unique call has when it is stored. A staged one keeps what its merge will need."""
     unique = unique_of(call)
     fields: dict[str, Any] = {"unique_key": unique.key}
     if unique.debounce is not None:
         fields["debounce_key"] = unique.key
+    if unique.awaits_key:
+        fields[AWAITS_KEY] = True
     if call.signal and not unique.is_staged:
         fields |= {"signals": {"0": {**vars(call.signal), "at": call.signal.at or now}}, "received": 1}
     if unique.is_staged:

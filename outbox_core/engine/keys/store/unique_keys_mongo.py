@@ -17,6 +17,7 @@ from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.tags import TAGS
 from outbox_core.engine.keys.staged import UNMERGED, StagedKey, unmerged
 from outbox_core.engine.keys.store.unique_codec import STARTED, as_expressions
+from outbox_core.engine.keys.turns import AWAITS_KEY, UNSHARED
 from outbox_core.engine.model.awaited import awaited_tasks, has_undos_to_end
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
@@ -47,7 +48,7 @@ TASK_FIELDS = [
     "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
     "rank", "position",
     "revoked", "claims", "outcome", "done_at", "replaced_by", "origin", "ordering_key", "updated_at", "last_staged",
-    "without_undo", TAGS, *STARTED,
+    "without_undo", "received", AWAITS_KEY, TAGS, *STARTED,
 ]  # fmt: skip
 
 _SPARE_ROWS = 10
@@ -66,6 +67,13 @@ class KeyState:
     """The unfinished tasks into which calls may be merged, newest first."""
     staged_id: str = ""
     """The id of one of its staged calls, if it has any."""
+    holder_id: str = ""
+    """The id of the unshared task that has the key, if there is one; see `turns.py`."""
+
+    @property
+    def is_contended(self) -> bool:
+        """Whether an unshared task has the key or is next to get it, so that a new task must wait for its turn."""
+        return bool(self.holder_id) or any(task.get(UNSHARED) for task in self.tasks)
 
 
 class KeyWrite(NamedTuple):
@@ -74,6 +82,8 @@ class KeyWrite(NamedTuple):
     key: StagedKey
     write_id: str
     task_id: str
+    holder_id: str = ""
+    """See `KeyState.holder_id`. The key's document keeps naming that task as its newest."""
 
 
 def newest_task(stages: Sequence[Document], fields: Sequence[str]) -> list[dict[str, Any]]:
@@ -92,9 +102,9 @@ class UniqueKeys(RelativeWrites):
         """Record the writes in their keys' documents. Two transactions that write the same key then conflict."""
         earlier = {"$cond": [{"$isArray": "$receipts"}, "$receipts", []]}
         updates = []
-        for key, write_id, task_id in writes:
+        for key, write_id, task_id, holder_id in writes:
             receipts = {"$slice": [{"$concatArrays": [earlier, {"$literal": [[write_id, task_id]]}]}, -RECEIPTS]}
-            fields = {"receipts": receipts, "newest": {"$literal": task_id}, "at": now}
+            fields = {"receipts": receipts, "newest": {"$literal": holder_id or task_id}, "at": now}
             own = {"_id": join_key(*key), "tenant_id": key.tenant_id}
             updates.append(UpdateOne(own, [{"$set": fields}], upsert=True, hint=BY_ID))
         if updates:
@@ -132,6 +142,9 @@ class UniqueKeys(RelativeWrites):
             # Release 0.3.0 does not write `newest`.
             state.knows_newest = bool(state.receipts) and state.receipts[-1][1] == document.get("newest")
             state.tasks = [task for task in document["tasks"] if self._takes_calls(task, transaction)]
+            for task in filter(_holds_unshared, document["tasks"]):
+                if state.tasks or task["state"] == State.CLAIMED:  # A revoked task may still be running.
+                    state.holder_id = task["event_id"]
             state.staged_id = next((call["event_id"] for call in document["staged"]), "")
         return {state.key: state for state in by_id.values()}
 
@@ -159,6 +172,8 @@ class UniqueKeys(RelativeWrites):
                 state_of_task.staged_id = task["event_id"]
             else:
                 state_of_task.tasks.append(task)
+                if _holds_unshared(task):
+                    state_of_task.holder_id = task["event_id"]
 
     def _search_failed(self, states: Sequence[KeyState], transaction: Transaction, *, has_received: bool) -> None:
         """Give each state the first of its key's failed tasks that an operator can still retry, marked as started.
@@ -230,6 +245,10 @@ class UniqueKeys(RelativeWrites):
         with translated():  # There is no hint, because the index is missing until the schema is applied.
             found = self._in(transaction, EFFECTS).find(query, TASK_FIELDS, limit=limit, session=transaction.session)
             return list(found)
+
+
+def _holds_unshared(task: Document) -> bool:
+    return bool(task.get(UNSHARED)) and not task.get(AWAITS_KEY)
 
 
 def _is_undoing(undo: StoredEffect, task: StoredEffect) -> bool:

@@ -31,6 +31,7 @@ from outbox_core.engine.keys.store.unique_codec import (
     expires_of,
     is_superseded_by,
     merged_fields,
+    takes,
     waits,
 )
 from outbox_core.engine.keys.store.unique_keys_mongo import (
@@ -41,6 +42,7 @@ from outbox_core.engine.keys.store.unique_keys_mongo import (
     UniqueKeys,
     stored_receipts,
 )
+from outbox_core.engine.keys.turns import AWAITS_KEY
 from outbox_core.engine.keys.unique import receipt_key, unique_of
 from outbox_core.engine.limits.charges import read_charges
 from outbox_core.engine.model.effect import Enqueued, Origin
@@ -216,7 +218,8 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
     def unique_task(self, key: str) -> str | None:
         query = {"tenant_id": self._tenant, "unique_key": {"$in": [key], "$gt": ""}, "revoked": {"$ne": True}}
         query["state"] = {"$in": [state.value for state in UNFINISHED]}
-        return min((task["event_id"] for task in self._find(EFFECTS, query, ["event_id"], latest=True)), default=None)
+        tasks = self._find(EFFECTS, query, ["event_id", AWAITS_KEY], latest=True)
+        return min(((AWAITS_KEY in task, task["event_id"]) for task in tasks), default=(False, None))[1]
 
     def newer_call(self, task_id: str, key: str) -> str | None:
         newest_first = dict.fromkeys(pair[1] for pair in reversed(stored_receipts(self._key(key, "receipts"))))
@@ -279,7 +282,7 @@ def _needs_search(state: KeyState, calls: Sequence[NewTask]) -> bool:
 
     The task of the last write is usually enough, which saves a call from reading all the tasks that are retrying.
     """
-    return not state.knows_newest or (not state.tasks and unique_of(calls[0]).until_finished)
+    return not state.knows_newest or state.is_contended or (not state.tasks and unique_of(calls[0]).until_finished)
 
 
 def _merge_new_calls(
@@ -302,7 +305,10 @@ def _merge_key(merging: Merging, state: KeyState, calls: Sequence[NewTask], writ
 
     All of them go to the same task, so a stored task is used only if every call may be merged into it.
     """
-    stored = next((task for task in state.tasks if _takes_all(task, calls)), None)
+    holder_first = sorted(state.tasks, key=lambda task: AWAITS_KEY in task)
+    stored = next((task for task in holder_first if all(takes(task, call) for call in calls)), None)
+    if state.is_contended or (state.tasks and stored is None and unique_of(calls[0]).until_finished):
+        calls = [replace(call, unique=replace(unique_of(call), awaits_key=True)) for call in calls]
     has_started = stored is not None and not waits(stored)
     is_staged = any(unique_of(call).is_staged for call in calls)
     if (is_staged or state.staged_id) and not has_started:
@@ -315,11 +321,7 @@ def _merge_key(merging: Merging, state: KeyState, calls: Sequence[NewTask], writ
         merging.task_changes.append(_changes(stored, calls, now))
     merging.merged |= {call.task_id: task_id for call in calls if call.task_id != task_id}
     if not is_staged:
-        merging.key_writes.append(KeyWrite(state.key, write_id, task_id))
-
-
-def _takes_all(task: Document, calls: Sequence[NewTask]) -> bool:
-    return all(unique_of(call).may_join(task["event_id"], is_waiting=waits(task)) for call in calls)
+        merging.key_writes.append(KeyWrite(state.key, write_id, task_id, state.holder_id))
 
 
 def _stage(merging: Merging, calls: Sequence[NewTask], likely: Document) -> None:

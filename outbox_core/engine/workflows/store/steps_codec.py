@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import TypeAdapter
 
 from outbox_core.common.payload import stored_text
+from outbox_core.engine.keys.turns import UNSHARED
 from outbox_core.engine.model.chunks import chunk_ids
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
@@ -188,6 +189,8 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
     if first_ids := replaced.get("first_replaced_by") or replaced.get("replaced_by"):
         fields["first_replaced_by"] = first_ids
     fields |= {name: text for name in ("unique_key", "progress") if (text := stored_text(replaced, name))}
+    if replaced.get(UNSHARED):
+        fields[UNSHARED] = True
     try:
         workflow = decode_workflow(replaced)
     except ValueError:
