@@ -168,12 +168,6 @@ class Check(Enum):
         "`map`, `starmap` and `chunks` call the task's function directly, outside its concurrency limit and its order.",
         "Use a `group` of the task's signatures.",
     )
-    UNIQUE_CALL_NOT_MERGED = (
-        "unique-call-not-merged",
-        Response.CALL_RAISES,
-        "A call with a `task_id` or a link, or in a canvas, is not merged, so it can run beside another with its key.",
-        "Give the task an `ordering_key` too, so that such calls never overlap, or make a plain call.",
-    )
     REUSED_ID = (
         "reused-id",
         Response.CALL_RAISES,

@@ -22,6 +22,7 @@ _DELETED_IDS = frozenset(
         "call-while-suspending",
         "missed-scheduled-event",
         "model-with-aliases",
+        "unique-call-not-merged",
         "unsupported-worker",
         "worker-needs-upgrade",
     }

@@ -262,14 +262,6 @@ def test_call_overtaken_passes_if_an_earlier_call_holds_the_key(shop):
     assert shop.runs == [("a", 0), ("a", 1), ("a", 2)]
 
 
-def test_unique_call_not_merged_fires_for_a_call_by_name(shop):
-    shop.task(unique_key=by_account, unique_until="finished")
-    result = shop.call("a", 1, task_id="chosen")
-    shop.work()
-    assert (shop.runs, shop.row(result)["state"]) == ([], "failed")
-    assert "[unique-call-not-merged:shop.book]" in shop.row(result)["last_error"]
-
-
 def test_call_overtaken_fires_if_a_later_debounced_call_has_run(shop):
     book = shop.task(unique_key=by_account, debounce=0)
     older = shop.call("a", 0, countdown=600)

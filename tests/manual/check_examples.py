@@ -204,12 +204,6 @@ EXAMPLES = {
 
         collect.delay()
     """),
-    "unique-call-not-merged": example("""
-        @app.task(unique_key=lambda user_id: user_id, unique_until="finished")
-        def sync(user_id): ...
-
-        sync.apply_async([7], task_id="sync-7")
-    """),
     "invalid-tags": example('mail.apply_async([17], tags={"customer id": 42})'),
     "tags-not-inherited": example("""
         from threading import Thread

@@ -334,6 +334,8 @@ class Effect:
     """Its keys and costs under its limits."""
     may_have_output: bool = False
     """Whether an earlier run has written output, or was ended before it could report that."""
+    holds_lock: bool = False
+    """Whether it was claimed under a limit with a concurrency of 1."""
 
     @property
     def task_id(self) -> str:
@@ -362,7 +364,10 @@ class Reservation:
 
     claim_id: str
     rows: Sequence[Mapping[str, Any]]
-    """The chosen effects. One with `may_be_locked` is skipped if an open transaction has locked its document."""
+    """The chosen effects. One with `may_be_locked` is skipped if an open transaction has locked its document.
+
+    One with `is_lock` starts under a concurrency of 1, which the claim records.
+    """
     at: datetime
     """When they were chosen, in server time."""
     is_batch: bool = False
@@ -446,6 +451,8 @@ class Unique:
     """The id of the waiting task that was returned to the sender of a staged call."""
     calls_seen: int = 0
     """How many calls had been merged into the `expected` task at the time."""
+    awaits_key: bool = False
+    """Whether the call, if it becomes a task, must wait for the key; see `engine/keys/turns.py`."""
 
     def may_join(self, task_id: str, *, is_waiting: bool) -> bool:
         """Return whether the call may be merged into an unfinished task that has its key."""
@@ -641,6 +648,8 @@ class StoredCall:
     has_followers: bool = False
     """See `StoredEffect.has_followers`."""
     unique_key: str = ""
+    awaits_key: bool = False
+    """Whether it must take its `unique_key` before it runs; see `engine/keys/turns.py`."""
     lasting_permit: LastingPermit | None = None
     held_keys: tuple[str, ...] = ()
     """If it `is_named`, the ordering keys and lasting limits of the tasks that wait for it."""

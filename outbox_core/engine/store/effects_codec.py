@@ -14,10 +14,12 @@ from outbox_core.common.times import Time
 from outbox_core.engine.keys.named import NAMED
 from outbox_core.engine.keys.store.named_codec import named_fields
 from outbox_core.engine.keys.store.unique_codec import key_fields
+from outbox_core.engine.keys.turns import AWAITS_KEY
 from outbox_core.engine.limits.charges import charge_fields, read_charges
 from outbox_core.engine.limits.lasting import LASTING_PERMIT, read_lasting_permit
 from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_MS, OVERDUE
 from outbox_core.engine.model.effect import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
+from outbox_core.engine.model.leases import holds_lock
 from outbox_core.engine.model.matches import call_id_of
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.repeats import LaunchName
@@ -128,7 +130,7 @@ def decode_effect(document: dict[str, Any]) -> Effect:
             message, retries, revoked, members, workflow, place, debounce_key, continues, origin, None, in_transaction
         )
         if "unique_key" in document:
-            call = replace(call, unique_key=StoredEffect(document).unique_key)
+            call = replace(call, unique_key=StoredEffect(document).unique_key, awaits_key=AWAITS_KEY in document)
         if NAMED in document:
             stored = StoredEffect(document)
             call = replace(call, is_named=True, lacks_keys=stored.lacks_keys, held_keys=stored.named.held_keys)
@@ -151,7 +153,7 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     fields["trace"] = fields["trace"] or {}
     fields["runs_alone"] = fields["runs_alone"] is True
     fields["may_have_output"] = not document.keys().isdisjoint(("has_output", "interrupted", "terminated_claim"))
-    return Effect(**fields, charges=read_charges(document))
+    return Effect(**fields, charges=read_charges(document), holds_lock=holds_lock(document))
 
 
 def decode_as_claimed(effect: StoredEffect) -> Effect:

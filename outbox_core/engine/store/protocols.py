@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.keys.staged import StagedKey
+    from outbox_core.engine.keys.turns import Turn
     from outbox_core.engine.model.chunks import Chunk
     from outbox_core.engine.model.effect import (
         Claim,
@@ -413,6 +414,9 @@ class EffectStore(EffectWriter, Protocol):
 
     def unique_task(self, key: str) -> str | None:
         """Return the id of an unfinished task that has a unique key and was not revoked, or None."""
+
+    def take_key(self, transaction: Transaction, effect: Effect, claim_id: str, key: str) -> Turn:
+        """Give a unique key to a claimed call, or make the call wait for it. Raises ClaimLostError."""
 
     def newer_call(self, task_id: str, key: str) -> str | None:
         """Return the message of the newest task that supersedes `task_id` under a debounce key, or None.

@@ -101,7 +101,7 @@ class FollowOns:
             raise InvalidInputError(
                 'a task under a limit with until="finished" can be replaced only by one durable task; use step.call'
             )
-        self._passes_key = bool(self._run.effect.ordering_key) and replacement.options.get("ordering_key") != ""
+        self._passes_key = bool(self._run.ordering_key) and replacement.options.get("ordering_key") != ""
         if self._passes_key and not replacement.subtask_type and not is_stored_call(app, replacement):
             raise InvalidInputError(
                 f"task {self._task.name} has an ordering key, which its replacement {replacement.task} cannot keep "
@@ -148,7 +148,7 @@ class FollowOns:
 
     def _with_lasting_permit(self, call: NewTask) -> NewTask:
         """Give the task's lasting permit to its retry or replacement. One that needs another must wait for that."""
-        if self._state.is_replacing and call.key and self._run.effect.ordering_key:
+        if self._state.is_replacing and call.key and self._run.ordering_key:
             raise InvalidInputError(KEY_AFTER_PERMIT)
         permit = self._run.call.lasting_permit
         is_kept = not self._run.runtime.flow(call.bot_id).lacks_lasting_permit(call.tenant_id, call.charges, permit)

@@ -42,6 +42,7 @@ from outbox_core.tasks.running.charging import charge_newer_arguments, completed
 from outbox_core.tasks.running.claimed import needs_keys, to_limits
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.running.named import KeyGiver, give_tags, report_unmarked
+from outbox_core.tasks.running.turns import take_turn
 from outbox_core.tasks.sending.calls import build_call, rank_of
 from outbox_core.tasks.sending.publishing import Publication, argument_reprs, protocol_headers
 from outbox_core.tasks.sending.routing import default_queue_of, usual_route
@@ -263,7 +264,7 @@ class Handler:
                     "task %s[%s]: a newer debounced call supersedes its retry", self.task.name, request["id"]
                 )
                 return self._drop(run, Context(request), DropReason.REVOKED)
-        return _load_chord_results(attempt, request) or (attempt, request)
+        return _load_chord_results(attempt, request) or take_turn(attempt, request) or (attempt, request)
 
     def _report_skipped(self, run: ClaimedTask, request: Mapping[str, Any]) -> None:
         """Report what should have happened when a call was made."""

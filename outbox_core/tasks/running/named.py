@@ -16,7 +16,7 @@ from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.registry import handlers_of
 from outbox_core.tasks.sending.calls import ordering_key, unique_scope
 from outbox_core.tasks.sending.send import copies_results
-from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions, check_exclusive
+from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
 from outbox_core.tasks.serialization import decode_message
 
 if TYPE_CHECKING:
@@ -147,8 +147,6 @@ def _unique(
         if missing := [name for name in declared if name not in named.options]:
             _fail(task, call, f"a send_task call has its own options for merging, but not {' and '.join(missing)}")
         return None
-    if not named.may_merge and not call.retries and key is None:
-        check_exclusive(task)
     if not named.may_merge or call.retries or call.steps:
         return None
     unique = options.unique(unique_scope(task, request), request["args"], request["kwargs"], key)
