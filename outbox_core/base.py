@@ -77,8 +77,13 @@ class OutboxBase(ABC):
         """Return whether a row with one of the texts waits for the relay, or None if PostgreSQL cannot be asked."""
 
     @abstractmethod
-    def _stored_behind_rows(self, texts: Sequence[str], payloads: Callable[[], Iterable[str]]) -> bool:
-        """Add rows to the table of calls and return True, if a row with one of the texts waits for the relay."""
+    def _stored_behind_rows(
+        self, texts: Sequence[str], payloads: Callable[[], Iterable[str]], *, can_wait: bool = False
+    ) -> bool | None:
+        """Add rows to the table of calls and return True, if a row with one of the texts waits for the relay.
+
+        Returns None if PostgreSQL cannot be used. That is reported, unless the work `can_wait` for the relay later.
+        """
 
     @abstractmethod
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:

@@ -239,17 +239,7 @@ def test_call_without_key_passes_a_call_that_declines_its_key(shop):
     assert len(shop.runs) == 2
 
 
-def test_call_overtaken_fires_if_a_later_call_has_taken_the_key(shop):
-    book = shop.task(ordering_key=by_account)
-    shop.call("a", 0)
-    time.sleep(0.02)
-    book.delay("a", 1)
-    with pytest.warns(OutboxWarning, match="call-overtaken:shop.book"):
-        shop.work()
-    assert sorted(shop.runs) == [("a", 0), ("a", 1)]
-
-
-def test_call_overtaken_passes_if_an_earlier_call_holds_the_key(shop):
+def test_a_call_by_name_keeps_its_place_behind_an_earlier_call_that_holds_the_key(shop):
     book = shop.task(ordering_key=by_account)
     held = book.apply_async(("a", 0), countdown=600)
     time.sleep(0.02)
@@ -262,24 +252,48 @@ def test_call_overtaken_passes_if_an_earlier_call_holds_the_key(shop):
     assert shop.runs == [("a", 0), ("a", 1), ("a", 2)]
 
 
-def test_call_overtaken_fires_if_a_later_debounced_call_has_run(shop):
+def test_a_debounced_call_by_name_does_not_overwrite_the_work_of_a_later_call(shop):
     book = shop.task(unique_key=by_account, debounce=0)
     older = shop.call("a", 0, countdown=600)
-    time.sleep(0.02)
+    time.sleep(0.05)
     book.delay("a", 1)
     shop.work()
     shop.outbox.run_now(shop.row(older)["_id"], by="test", why="test")
-    with pytest.warns(OutboxWarning, match="call-overtaken:shop.book"):
-        shop.work()
-
-
-def test_call_overtaken_fires_if_another_service_has_run_a_later_call(shop):
-    shop.task(ordering_key=by_account)
-    earlier = shop.call("a", 0, name="refund")
-    time.sleep(0.02)
-    shop.call("a", 1)
     shop.work()
-    shop.task("refund", ordering_key=by_account).name  # noqa: B018 - this registers it
-    shop.outbox.run_now(shop.row(earlier)["_id"], by="test", why="test")
-    with pytest.warns(OutboxWarning, match="call-overtaken:shop.refund"):
-        shop.work()
+    shop.call("a", 2)
+    shop.work()
+    assert shop.runs == [("a", 1), ("a", 1), ("a", 2)]
+
+
+def test_the_holder_gives_way_to_an_older_call_that_another_worker_has_given_the_key(shop):
+    book = shop.task(ordering_key=by_account)
+    shop.call("a", 0)
+    later = book.apply_async(("a", 1), countdown=600)
+    shop.work()
+    assert (shop.runs, shop.row(later)["key_held"]) == ([], True)
+    shop.outbox.run_now(shop.row(later)["_id"], by="test", why="test")
+    shop.work()
+    assert shop.runs == [("a", 0), ("a", 1)]
+
+
+def test_direct_calls_and_calls_by_name_keep_their_order_in_one_batch_of_the_relay(shop, monkeypatch):
+    book = shop.task(ordering_key=by_account)
+    built = []
+    with monkeypatch.context() as patch:
+        patch.setattr(type(shop.outbox), "enqueue_many", lambda _, tasks, _session: built.extend(tasks))
+        for number in range(6):
+            book.delay("a", number) if number % 2 else shop.call("a", number)
+    store_rows(shop.outbox.store, shop.outbox.runtime, [SqlRow(0, row, timedelta(0)) for row in encode_calls(built)])
+    book.delay("a", 6)
+    shop.work()
+    assert shop.runs == [("a", number) for number in range(7)]
+
+
+def test_a_call_by_name_in_a_transaction_is_ahead_of_a_later_direct_call(shop):
+    book = shop.task(ordering_key=by_account)
+    client = shop.web.outbox.store.database.client
+    with client.start_session() as session, session.start_transaction():
+        shop.call("a", 0, session=session, priority=9)
+    book.delay("a", 1)
+    shop.work()
+    assert shop.runs == [("a", 0), ("a", 1)]

@@ -6,6 +6,9 @@ unless its task has keys.
 Suppose that a service sends `sync_order` by name three times, and that the task has an ordering key. Worker A claims
 the second call. Instead of running it, A gives keys to all three calls, in the order of their positions. This includes
 the first call even if worker B has claimed it for the same purpose. Each tenant's calls are handled separately.
+
+A worker does the same for the older calls by name before it starts a call that has an ordering key already; see
+`tasks/running/order.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +20,12 @@ if TYPE_CHECKING:
 
 NAMED = "named"
 
+AWAITS_RELAY = "awaits_relay"
+"""The field with the time of a call whose sender could not rule out that earlier calls wait in PostgreSQL."""
+
+CALLED_AT = "called_at"
+"""The field with the time of a relayed call, or of the call whose arguments a debounced task has taken."""
+
 
 class Named(NamedTuple):
     """What the sender knew about a call's keys."""
@@ -27,6 +36,15 @@ class Named(NamedTuple):
     """Whether the call may be merged into another task, because nothing waits for its id."""
     held_keys: tuple[str, ...] = ()
     """The ordering keys of the tasks that wait for the call."""
+
+
+class OlderCalls(NamedTuple):
+    """What is known about the calls that were made before the holder of an ordering key."""
+
+    lack_keys: bool
+    """Whether some are calls by name that lack their keys, and so may get this one."""
+    are_blocked: bool
+    """Whether some wait for this key."""
 
 
 def named_field(named: Named | None) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import is_id, task_key
 from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
 from outbox_core.common.tags import TAGS
-from outbox_core.engine.keys.named import Named, read_named
+from outbox_core.engine.keys.named import AWAITS_RELAY, Named, read_named
 from outbox_core.engine.keys.staged import EVENTS_KEY, UNMERGED, StagedKey
 from outbox_core.engine.limits.charges import Charges, read_charges
 from outbox_core.engine.limits.lasting import LastingPermit, read_lasting_permit
@@ -595,6 +595,16 @@ class StoredEffect:
         A call with a damaged position runs without them.
         """
         return stored_count(self.document, "named_position") > 0
+
+    @property
+    def position(self) -> int:
+        """Its position in its ordering key, or 0."""
+        return stored_count(self.document, "position")
+
+    @property
+    def awaits_relay(self) -> datetime | None:
+        """When it was called, if earlier calls with its keys may have been waiting in PostgreSQL."""
+        return stored_time(self.document, AWAITS_RELAY)
 
     def with_steps(self, steps: Mapping[str, Mapping[str, Any]]) -> StoredEffect:
         """Return the task with these step documents beside its own."""

@@ -57,7 +57,7 @@ def _state_text(context: ExplainContext, effect: StoredEffect, task: StoredTask)
         return f"running on {worker.name if worker else task.worker}{took}"
     due = task.due_at
     if task.state is TaskState.SCHEDULED and due:
-        return f"scheduled to run in {span(due - now)}"
+        return "waiting for the relay" if _is_put_back(effect) else f"scheduled to run in {span(due - now)}"
     if task.state is TaskState.RETRYING:
         when = f" in {span(due - now)}" if due and due > now else ""
         return f"waiting for retry {task.retries}{when}" + (
@@ -68,6 +68,11 @@ def _state_text(context: ExplainContext, effect: StoredEffect, task: StoredTask)
     since = task.created_at if effect.state == State.BLOCKED else due
     waited = task.state is TaskState.WAITING and since and since <= now
     return f"waiting for {span(now - since)}" if waited and since else task.state.value
+
+
+def _is_put_back(effect: StoredEffect) -> bool:
+    """Return whether a worker has found that the call must wait for the relay. Its due time is then the next check."""
+    return bool(effect.awaits_relay and effect.ordering_key) and effect.state == State.PENDING and effect.claims > 0
 
 
 def _in_step(task: StoredTask) -> str:
@@ -112,8 +117,13 @@ def own_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
         yield "it was revoked and will not run; the next worker that takes it cancels it"
     elif (wait := describe_wait(effect)) and wait.held_at:
         yield from _held_reasons(context, effect, wait)
-    elif due and is_later:
+    elif due and is_later and not _is_put_back(effect):
         yield _step_reason(effect) or _time_reason(effect, f"{moment(due)}, in {span(due - context.now)}")
+    if effect.awaits_relay and effect.ordering_key and effect.is_unfinished and not effect.is_revoked:
+        yield (
+            "earlier calls with its ordering key may be in PostgreSQL, so it starts only after the relay has caught "
+            "up; if that takes long, restore PostgreSQL, and check that a worker relays from it"
+        )
 
 
 def _running_reasons(context: ExplainContext, effect: StoredEffect, *, has_lease: bool) -> Iterator[str]:

@@ -219,8 +219,13 @@ class Attempt:
             outcome = Retried(self._retry.call, outcome if isinstance(outcome, Failed) else Failed(""))
         if not committed:
             self._follow_ons.keep_chord_results(outcome)
-            self._follow_ons.divide()
+            self._prepare_follow_ons()
         return self._with_result(outcome)
+
+    def _prepare_follow_ons(self) -> None:
+        self._follow_ons.divide()
+        if calls := self.run.follow_ons:
+            calls[:] = outbox_of(self.task)._behind_relay(calls)  # noqa: SLF001 - not for applications
 
     def _defer_states(self) -> None:
         while self.unwritten_states:
@@ -356,7 +361,7 @@ class Attempt:
     def _call_in_transaction(self, body: Callable[[], Any], hard: timedelta | None, soft: timedelta | None) -> Outcome:
         """Also encode the result, because the outcome is committed before the tracer does that."""
         outcome = self._call(body, hard, soft)
-        self._follow_ons.divide()
+        self._prepare_follow_ons()
         backend = self.task.backend
         request = self.task.request
         if isinstance(backend, OutboxBackend) and not request.ignore_result and not self._state.is_replacing:

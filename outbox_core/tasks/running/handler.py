@@ -35,6 +35,7 @@ from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.headers import RESULTS_OF, as_fields, tracing_headers
 from outbox_core.tasks.internals import default_options
+from outbox_core.tasks.registry import handlers_of
 from outbox_core.tasks.running.attempt import REVOKED, Attempt
 from outbox_core.tasks.running.batch import QUIET_TRACER, Tracers, run_batch
 from outbox_core.tasks.running.cancelled import reason_for_stop
@@ -42,6 +43,7 @@ from outbox_core.tasks.running.charging import charge_newer_arguments, completed
 from outbox_core.tasks.running.claimed import needs_keys, to_limits
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.running.named import KeyGiver, give_tags, report_unmarked
+from outbox_core.tasks.running.order import give_way
 from outbox_core.tasks.running.turns import take_turn
 from outbox_core.tasks.sending.calls import build_call, rank_of
 from outbox_core.tasks.sending.publishing import Publication, argument_reprs, protocol_headers
@@ -193,10 +195,13 @@ class Handler:
 
     def give_keys(self, run: ClaimedTask) -> Outcome:
         """Give a call by name its keys and tags, instead of running it. Raises TransientError."""
-        if not needs_keys(self, run.effect):
+        if needs_keys(self, run.effect):
+            names = {name for name, handler in handlers_of(run.runtime.tasks).items() if handler.has_keys}
+            names.add(run.effect.name)  # It may no longer be durable.
+            if refusal := KeyGiver(run, self.task.app.outbox.store.workers, names).give():
+                return Attempt(self.task, run, self._worker).fail(self._with_reprs(self.request(run)), refusal)
+        else:
             give_tags(self.task, run)
-        elif refusal := KeyGiver(run, self.task.app.outbox.store.workers).give():
-            return Attempt(self.task, run, self._worker).fail(self._with_reprs(self.request(run)), refusal)
         run.job.result.committed = True
         return Rerouted(Placement(str(run.effect.queue), run.effect.rank))
 
@@ -244,6 +249,8 @@ class Handler:
         request = self.prepare(run)
         if not isinstance(request, dict):
             return request
+        if put_back := give_way(run, self.task.app.outbox):
+            return put_back
         if exchange is not None:
             request.update(exchange.headers)
         request = self._with_reprs(request)
@@ -252,18 +259,8 @@ class Handler:
         attempt: Attempt = new_attempt(self.task, run, self._worker)
         if held := attempt.held_without_steps():
             return held
-        if run.call.debounce_key and run.effect.claims > 1:
-            workflow = run.call.workflow
-            if not (workflow and workflow.steps):
-                latest = self._latest_arguments(run)
-                if latest and (rerouted := charge_newer_arguments(self.task, run, latest)):
-                    return rerouted
-                request.update(latest)
-            elif run.call.retries > workflow.retries_base and self._latest_arguments(run):
-                _logger.warning(
-                    "task %s[%s]: a newer debounced call supersedes its retry", self.task.name, request["id"]
-                )
-                return self._drop(run, Context(request), DropReason.REVOKED)
+        if run.call.debounce_key and (outcome := self._use_latest_arguments(run, request)):
+            return outcome
         return _load_chord_results(attempt, request) or take_turn(attempt, request) or (attempt, request)
 
     def _report_skipped(self, run: ClaimedTask, request: Mapping[str, Any]) -> None:
@@ -280,9 +277,29 @@ class Handler:
 
         return skipped_by_schedules(self.task)
 
-    def _latest_arguments(self, run: ClaimedTask) -> dict[str, Any]:
-        """Return the arguments of a newer debounced call, whose work a repeated run would otherwise overwrite."""
-        message = run.store.effects.newer_call(run.effect.task_id, run.call.debounce_key)
+    def _use_latest_arguments(self, run: ClaimedTask, request: dict[str, Any]) -> Outcome | None:
+        """Give a repeated or late run the arguments of a newer debounced call, whose work it would otherwise overwrite.
+
+        Returns the outcome if the call must not run now.
+        """
+        effects = run.store.effects
+        call = run.call
+        steps = call.workflow.steps if call.workflow else None
+        is_retry = call.workflow is not None and call.retries > call.workflow.retries_base
+        latest = {}
+        if run.effect.claims > 1 and (is_retry or not steps):
+            latest = self._arguments_in(effects.newer_call(run.effect.task_id, call.debounce_key))
+        if latest and steps:
+            _logger.warning("task %s[%s]: a newer debounced call supersedes its retry", self.task.name, request["id"])
+            return self._drop(run, Context(request), DropReason.REVOKED)
+        if not latest and (call.is_named or run.effect.keeps_id):  # A relayed call keeps its id.
+            latest = self._arguments_in(effects.overtaking_call(run.effect.effect_id, call.debounce_key))
+        if latest and not steps and (rerouted := charge_newer_arguments(self.task, run, latest)):
+            return rerouted
+        request.update(latest)
+        return None
+
+    def _arguments_in(self, message: str | None) -> dict[str, Any]:
         if message is None:
             return {}
         try:

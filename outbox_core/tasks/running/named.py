@@ -13,7 +13,6 @@ from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.store.protocols import CallKeys
 from outbox_core.errors import AccessDeniedError, StrictModeError, TransientError
 from outbox_core.tasks.display import PARAMETERS
-from outbox_core.tasks.registry import handlers_of
 from outbox_core.tasks.sending.calls import ordering_key, unique_scope
 from outbox_core.tasks.sending.send import copies_results
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
@@ -33,33 +32,49 @@ _DEFAULTS = UniqueOptions()
 
 
 class KeyGiver:
-    """Gives their keys to a claimed call and to at least the calls that were stored before it."""
+    """Gives their keys to the calls by name of the tasks in `names`, on behalf of a claimed call."""
 
-    def __init__(self, run: ClaimedTask, workers: WorkerStore) -> None:
+    def __init__(self, run: ClaimedTask, workers: WorkerStore, names: set[str]) -> None:
         self._run = run
         self._workers = _reports(workers)
-        self._names = {name for name, handler in handlers_of(run.runtime.tasks).items() if handler.has_keys}
-        self._names.add(run.effect.name)  # It may no longer be durable.
+        self._names = names
+        self._spared = [worker.worker_id for worker in self._workers if self._may_run_without_keys(worker)]
         self._skipped_ids: list[str] = []
         self._refusal: StrictModeError | None = None
 
     def give(self) -> StrictModeError | None:
-        """End the call's claim, or keep it and return why the call must fail. Raises TransientError."""
+        """Give their keys to the claimed call and to at least the calls that were stored before it.
+
+        This ends the call's claim, or keeps it and returns why the call must fail. Raises TransientError.
+        """
         run = self._run
-        effects = run.store.effects
         own_id = run.effect.effect_id
-        spared = [worker.worker_id for worker in self._workers if self._may_run_without_keys(worker)]
-        while calls := effects.without_keys(self._names, self._skipped_ids, spared):
-            with_keys = [(call, keys) for call in calls if (keys := self._keys_or_skip(call))]
-            for call in effects.overtaken(with_keys):
-                detail = f"task {call.name} is called with send_task by a service that has not imported it"
-                run.runtime.checks.report(Check.CALL_OVERTAKEN, call.name, detail, example=call.task_id)
-            effects.give_keys(with_keys, spared)
+        while calls := self._give_batch():
             if any(call.effect_id == own_id for call in calls):
                 break
         if self._refusal is None:  # A call that was revoked meanwhile is still claimed.
-            effects.release(run.claim, [own_id])
+            run.store.effects.release(run.claim, [own_id])
         return self._refusal
+
+    def give_before(self, position: int) -> bool:
+        """Give their keys to the calls before a position, and return whether all have them. Raises TransientError.
+
+        This stops after SLICE_TIME, so that a backlog does not use up the claimed call's time limit.
+        """
+        clock = self._run.runtime.clock
+        deadline = clock.monotonic() + self._run.limits.slice_time.total_seconds()
+        given = 0
+        while calls := self._give_batch(position):
+            given += len(calls)
+            if given > len(self._skipped_ids) and clock.monotonic() >= deadline:
+                return False
+        return True
+
+    def _give_batch(self, before: int = 0) -> Sequence[StoredEffect]:
+        effects = self._run.store.effects
+        calls = effects.without_keys(self._names, self._skipped_ids, self._spared, before)
+        effects.give_keys([(call, keys) for call in calls if (keys := self._keys_or_skip(call))], self._spared)
+        return calls
 
     def _may_run_without_keys(self, worker: Worker) -> bool:
         """Return whether a worker has an earlier release or version of a task, and so must keep its claims."""

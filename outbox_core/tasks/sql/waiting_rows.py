@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
@@ -12,6 +13,7 @@ from outbox_core.errors import TransientError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.sql.rows import SqlCalls
 
@@ -19,6 +21,12 @@ _PAUSE_S = 5.0
 """After a failure, PostgreSQL is not asked for this long, so that an outage does not delay every call."""
 
 _log = logging.getLogger("outbox.relay")
+
+
+def awaiting_relay(call: NewTask) -> NewTask:
+    """Mark a call that has a key, or may get one, as one that must follow the calls which wait in PostgreSQL."""
+    has_keys = (call.key or call.named or call.unique) and not call.keeps_key
+    return replace(call, awaits_relay=True) if has_keys else call
 
 
 class WaitingRows:

@@ -66,6 +66,7 @@ READS = frozenset(
         "effects.caller",
         "effects.chord_head",
         "effects.newer_call",
+        "effects.overtaking_call",
         "effects.unique_task",
         "effects.relatives",
         "effects.chunks",

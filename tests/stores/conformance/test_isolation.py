@@ -390,7 +390,10 @@ ATTACKS: dict[str, Attack] = {
     "effects.newer_call": (lambda acme, _: acme.effects.newer_call("t", "k"), None),
     "effects.without_keys": (lambda acme, _: acme.effects.without_keys(["task", "bot"], (), ()), []),
     "effects.give_keys": (lambda acme, _: acme.effects.give_keys(_OTHERS_CALL, ()), None),
-    "effects.overtaken": (lambda acme, _: acme.effects.overtaken(_OTHERS_CALL), []),
+    "effects.older_calls": (lambda acme, _: acme.effects.older_calls("held", 2**61, ["task", "bot"]), (False, False)),
+    "effects.put_back": (lambda acme, v: acme.effects.put_back(v.claim, "other|#task|t", frees_key=True), False),
+    "effects.place_relayed": (lambda acme, _: acme.effects.place_relayed("held", "other|#task|t", EPOCH), None),
+    "effects.overtaking_call": (lambda acme, _: acme.effects.overtaking_call("other|#task|t", "k"), None),
     "effects.count_in_key": (lambda acme, _: acme.effects.count_in_key("k"), 0),
     "effects.cancel_matches": (
         lambda acme, v: _in_transaction(

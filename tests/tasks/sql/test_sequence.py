@@ -1,7 +1,7 @@
 """SQL calls and direct calls are one sequence."""
 
 import time
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 
 import psycopg
 import pytest
@@ -84,19 +84,121 @@ def test_a_call_by_name_to_a_task_without_keys_does_not_ask_postgres(flows):
     assert flows.row(result)["state"] == "pending"
 
 
-def test_relay_not_checked_passes_while_postgres_answers(flows):
-    flows.value.apply_async(("paid",), ordering_key="k")
-    Flows.work(flows)
-    assert flows.ran("value") == ["paid"]
-
-
-def test_relay_not_checked_fires_without_postgres_and_the_call_succeeds(flows):
+@contextmanager
+def cut_off(flows):
+    """Yield the tasks of a sender that cannot reach PostgreSQL."""
     with refusing_port() as port:
         other = sender(flows.app, f"postgresql://127.0.0.1:{port}/shop")
-        with closing(other.app.outbox), pytest.warns(OutboxWarning, match="relay-not-checked"):
-            other.value.apply_async(("paid",), ordering_key="k")
+        with closing(other.app.outbox):
+            yield other
+
+
+def test_relay_not_checked_passes_while_postgres_answers(flows):
+    flows.app.outbox.publish("order.paid", event_id="paid")
+    assert list(flows.app.outbox.tenant("default").log.find(["paid"])) == ["paid"]
+
+
+def test_relay_not_checked_fires_without_postgres_and_the_event_is_stored(flows):
+    with cut_off(flows) as other, pytest.warns(OutboxWarning, match="relay-not-checked"):
+        other.app.outbox.publish("order.paid", event_id="paid")
+    assert list(flows.app.outbox.tenant("default").log.find(["paid"])) == ["paid"]
+
+
+def test_a_call_in_an_outage_waits_for_the_relay_and_keeps_its_place(flows, connection):
+    def commit(*values):
+        with connection.transaction():
+            for value in values:
+                flows.value.apply_async((value,), ordering_key="k", session=connection)
+
+    commit(0, 1)
+    with cut_off(flows) as other:
+        waiting = other.value.apply_async((2,), ordering_key="k")
+        other.value.apply_async((3,), ordering_key="k")
+        other.value.delay("without a key")
+        other.work()  # Its worker cannot reach PostgreSQL either.
+        assert other.ran("value") == ["without a key"]
+        time.sleep(0.1)
+        commit(4)
+        time.sleep(0.1)
+        other.value.apply_async((5,), ordering_key="k")
+    flows.value.apply_async((6,), ordering_key="k")
+    flows.value.apply_async(("other tenant",), ordering_key="k", tenant="acme")
+    Flows.work(flows)  # PostgreSQL is back, but nothing has been relayed.
+    assert flows.ran("value") == []
+    assert "PostgreSQL" in str(flows.app.outbox.explain("default", effect=flows.effect_id(waiting.id)))
+    wait_until(lambda: flows.work() or len(flows.ran("value")) == 7)
+    assert flows.ran("value") == list(range(7))
+
+
+def test_later_rows_of_a_key_do_not_hold_back_a_call_from_an_outage(flows, connection):
+    with cut_off(flows) as other:
+        other.value.apply_async(("first",), ordering_key="k")
+    time.sleep(0.1)
+    with connection.transaction():
+        flows.value.apply_async(("later",), ordering_key="k", session=connection)
+    Flows.work(flows)
+    assert flows.ran("value") == ["first"]
+
+
+@pytest.mark.parametrize("by_name", ["committed", "direct", "both"])
+def test_a_call_in_an_outage_follows_a_committed_one_if_either_is_called_by_name(flows, connection, by_name):
+    book = flows._task("book", flows._value, ordering_key=lambda _what: "account")
+    web = sender(flows.app, flows.app.outbox.settings.postgres_url).app
+    with closing(web.outbox), connection.transaction():
+        (flows.app if by_name == "direct" else web).send_task(book.name, ("created",), session=connection)
+    with cut_off(flows) as other:
+        if by_name == "committed":
+            other._task("book", other._value, ordering_key=lambda _what: "account")
+        other.app.send_task(book.name, ("paid",), durable=True)
+    Flows.work(flows)
+    wait_until(lambda: flows.work() or len(flows.ran("value")) == 2)
+    assert flows.ran("value") == ["created", "paid"]
+
+
+@pytest.mark.parametrize("way", ["transaction", "chain"])
+def test_a_call_in_a_mongodb_transaction_follows_a_committed_one(flows, connection, way):
+    with connection.transaction():
+        flows.value.apply_async(("created",), ordering_key="k", session=connection)
+    paid = flows.value.si("paid").set(ordering_key="k")
+    if way == "chain":
+        (flows.value.si("first") | paid).delay()
+    else:
+        client = flows.app.outbox.store.database.client
+        with client.start_session() as session, session.start_transaction():
+            paid.apply_async(session=session)
+    Flows.work(flows)
+    wait_until(lambda: flows.work() or "paid" in flows.ran("value"))
+    assert flows.ran("value")[-2:] == ["created", "paid"]
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_debounced_call_in_an_outage_is_newer_than_a_committed_one(flows, connection, has_run):
+    options = {"debounce": 0, "unique_key": "all"}
+    with connection.transaction():
+        flows.value.apply_async(("old",), session=connection, **options)
+    time.sleep(0.05)
+    with cut_off(flows) as other:
+        other.value.apply_async(("new",), **options)
+    if has_run:
+        Flows.work(flows)
     flows.work()
-    assert flows.ran("value") == ["paid"]
+    assert flows.ran("value") == ["new"] * (1 + has_run)
+
+
+def test_a_signal_to_an_entity_in_an_outage_follows_a_committed_one(flows, connection):
+    def cart(self):
+        for _ in range(2):
+            self.step.run("add", flows.do, self.step.receive("next", "add", timeout=600).value)
+
+    options = {"unique_key": "ann", "unique_until": "finished"}
+    task = flows.flow(cart, **options)
+    with connection.transaction():
+        flows.app.outbox.signal(task.s(), "add", "tea", session=connection)
+    with cut_off(flows) as other:
+        other.app.outbox.signal(other.flow(cart, **options).s(), "add", "jam")
+    Flows.work(flows)
+    wait_until(lambda: flows.work() or len(flows.ran("value")) == 2)
+    assert flows.ran("value") == ["tea", "jam"]
 
 
 def test_a_signal_that_waits_for_the_relay_is_in_time(flows, connection):

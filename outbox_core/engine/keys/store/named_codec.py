@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.process import PerProcess
 from outbox_core.common.tags import TAGS, tag_fields, with_declared_tags, without_inherited_tags
-from outbox_core.engine.keys.named import named_field
+from outbox_core.engine.keys.named import AWAITS_RELAY, CALLED_AT, named_field
 from outbox_core.engine.keys.staged import key_of_calls
 from outbox_core.engine.keys.store.unique_codec import key_fields
 from outbox_core.engine.model.effect import NewTask
@@ -18,7 +18,6 @@ from outbox_core.engine.model.states import UNFINISHED, State
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from outbox_core.engine.keys.named import Named
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.protocols import CallKeys
 
@@ -32,29 +31,52 @@ _MAX_LEAD_MICROSECONDS = 10_000_000
 
 
 class _Positions:
-    """A source of positions, which are times in microseconds, as in an ordering key.
+    """Keeps the calls of one process in order, when some are calls by name and others have ordering keys.
 
-    They keep increasing when the estimate of the server time steps back, unless it does so by 10 s or more.
+    A position is a time in microseconds. A call with a key gets it from MongoDB, and a call by name from this class,
+    which only has an estimate of the server time. Positions keep increasing when that estimate steps back, unless it
+    does so by 10 s or more.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._last = 0
+        self._last_named = 0
 
     def next(self, now: datetime) -> int:
-        least = in_ms(now) * 1000
+        """Return the position of a call by name."""
         with self._lock:
-            is_ahead = 0 <= self._last - least < _MAX_LEAD_MICROSECONDS
-            self._last = self._last + 1 if is_ahead else least
+            self._last = self._last_named = _after(self._last, now) or in_ms(now) * 1000
             return self._last
 
+    def least(self, now: datetime) -> int:
+        """Return the first position that a call with a key may get, or 0 if the server time is late enough."""
+        return _after(self._last_named, now)
 
-_positions = PerProcess(_Positions)
+    def note(self, position: int, now: datetime) -> None:
+        """Remember the position that a call with a key has got."""
+        with self._lock:
+            self._last = max(position, _after(self._last, now) - 1)
 
 
-def named_fields(named: Named, now: datetime) -> dict[str, Any]:
-    """Return the fields that a call by name has when it is stored."""
-    return {**named_field(named), NAMED_POSITION: _positions.get().next(now)}
+def _after(position: int, now: datetime) -> int:
+    """Return the next position, or 0 if this one is in the past or too far in the future."""
+    return position + 1 if 0 <= position - in_ms(now) * 1000 < _MAX_LEAD_MICROSECONDS else 0
+
+
+own_positions = PerProcess(_Positions)
+
+
+def order_fields(task: NewTask, now: datetime, position: int) -> dict[str, Any]:
+    """Return the fields by which a worker can later put a new call in its place. `position` is 0 if it has none."""
+    fields = named_field(task.named)
+    if task.named:
+        fields[NAMED_POSITION] = position or own_positions.get().next(now)
+    if task.awaits_relay:
+        fields[AWAITS_RELAY] = now
+    if task.relayed and task.called_at and (task.key or task.named or task.unique):
+        fields[CALLED_AT] = task.called_at
+    return fields
 
 
 def keys_update(stored: StoredEffect, keys: CallKeys) -> list[dict[str, Any]]:

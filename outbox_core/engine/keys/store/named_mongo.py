@@ -1,59 +1,54 @@
-"""Give calls by name their ordering keys and unique keys, on MongoDB; see `named.py`."""
+"""Put calls by name and relayed calls in their places, if later calls were stored with their keys first.
+
+See `named.py` and `tasks/running/order.py`.
+"""
 
 from __future__ import annotations
 
+from datetime import datetime, timedelta
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from pymongo import UpdateOne
+from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import join_key, task_key
-from outbox_core.common.payload import stored_count
+from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.engine.keys.named import AWAITS_RELAY, CALLED_AT, NAMED, OlderCalls
 from outbox_core.engine.keys.store.named_codec import LACKS_KEYS, NAMED_POSITION, keys_update
 from outbox_core.engine.keys.store.staged_codec import first_batch
-from outbox_core.engine.keys.store.unique_keys_mongo import UNIQUE_KEYS
-from outbox_core.engine.model.order import in_ms
-from outbox_core.engine.model.states import State
+from outbox_core.engine.keys.store.unique_keys_mongo import UNIQUE_KEYS, stored_receipts
+from outbox_core.engine.limits.lasting import LASTING_PERMIT
+from outbox_core.engine.model.order import EPOCH, in_ms
+from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, TransitionValues
+from outbox_core.engine.model.states import BLOCK, PASS_OVER, REROUTE, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
-from outbox_core.engine.mongo.inserts import upserted
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.engine.store.transitions_codec import NOW
+from outbox_core.engine.store.joins import aggregate_given
+from outbox_core.engine.store.transitions_codec import edge_filter, edge_update
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
+    from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.store.protocols import CallKeys
 
 _BATCH = 200
-_CLOCK_ERROR_MICROSECONDS = 2_000
-"""The tolerance in comparing positions. A sender's estimate of the server time is early by up to a round trip."""
-
-_COUNTERS = "ordering_keys"
-_STARTED = [State.CLAIMED.value, State.DONE.value, State.FAILED.value]
-
-
-def _position(call: StoredEffect) -> int:
-    return stored_count(call.document, NAMED_POSITION)
-
-
-def _is_later(position: object, call: StoredEffect) -> bool:
-    return isinstance(position, int) and position > _position(call) + _CLOCK_ERROR_MICROSECONDS
-
-
-def _new_ordering_keys(calls: Sequence[tuple[StoredEffect, CallKeys]]) -> list[tuple[StoredEffect, str]]:
-    return [(call, keys.ordering.name) for call, keys in calls if keys.ordering and not call.ordering_key]
+_CLOCK_ERROR = timedelta(milliseconds=2)
+"""The tolerance in comparing calls' times. A sender's estimate of the server time is early by up to a round trip."""
 
 
 class NamedCalls(EffectCollections):
-    """The methods of `EffectStore` for calls by name."""
+    """The methods of `EffectStore` for calls that get their places late."""
 
     def without_keys(
-        self, names: Collection[str], skipped_ids: Collection[str], spared_workers: Collection[str]
+        self, names: Collection[str], skipped_ids: Collection[str], spared_workers: Collection[str], before: int = 0
     ) -> Sequence[StoredEffect]:
-        query = {**self._lacks_keys(spared_workers), "bot_id": {"$in": list(names)}, "_id": {"$nin": list(skipped_ids)}}
+        query = {**self._lacks_keys(spared_workers, before), "bot_id": {"$in": list(names)}}
+        query["_id"] = {"$nin": list(skipped_ids)}
         # A claim can find a call that is not on a majority yet.
         effects = self._effects.with_options(codec_options=TOLERANT, read_concern=LOCAL)
         in_order = [(NAMED_POSITION, 1), ("_id", 1)]
@@ -71,74 +66,96 @@ class NamedCalls(EffectCollections):
         if writes:
             with translated():
                 self._effects.bulk_write(writes, ordered=True)
-        self._advance_counters(calls)
 
-    def _advance_counters(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> None:
-        """Raise each ordering key's counter to the position of its last call.
-
-        Another service's worker may later give the key to an earlier call, and `overtaken` detects that by the counter.
-        """
-        last = {self._counter_id(key): _position(call) for call, key in _new_ordering_keys(calls)}
-        updates = {
-            counter_id: [
-                {"$set": {"tenant_id": {"$literal": self._tenant}, "last": {"$max": ["$last", at]}, "at": NOW}}
-            ]
-            for counter_id, at in last.items()
+    def older_calls(self, key: str, position: int, names: Collection[str]) -> OlderCalls:
+        """Read the blocked calls last, so that a call is found even if another worker is giving it the key."""
+        reads = {
+            NAMED_POSITION: {**self._lacks_keys((), position), "bot_id": {"$in": list(names)}},
+            "position": {**self._blocked(key), "position": {"$lt": position}},
         }
-        if updates:
-            upserted(self._database.get_collection(_COUNTERS, read_concern=LOCAL), updates, None)
+        first = [{"$limit": 1}, {"$project": {"_id": 1}}]
+        stages = [
+            {"$lookup": {"from": EFFECTS, "pipeline": [{"$match": query}, {"$sort": {field: 1}}, *first], "as": field}}
+            for field, query in reads.items()
+        ]
+        with translated():
+            (found,) = aggregate_given(self._database.with_options(read_concern=LOCAL), {"$literal": [{}]}, stages)
+        return OlderCalls(lack_keys=bool(found[NAMED_POSITION]), are_blocked=bool(found["position"]))
 
-    def overtaken(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> Sequence[StoredEffect]:
-        passed = {call.effect_id: call for call in (*self._behind_ordered(calls), *self._behind_debounced(calls))}
-        if not passed:
-            return []
-        # Another worker may have given these calls their keys since they were read, in the right order.
-        query = {"_id": {"$in": list(passed)}, **self._lacks_keys(())}
-        return [passed[found["_id"]] for found in self._find(EFFECTS, query, ["_id"], hint=BY_ID, latest=True)]
+    def put_back(self, claim: Claim, effect_id: str, delay: timedelta = timedelta(0), *, frees_key: bool) -> bool:
+        edge = BLOCK if frees_key else PASS_OVER if delay else REROUTE
+        # The call that goes ahead may need its lasting permit.
+        fields: dict[str, Any] = {
+            "queue": {"$ifNull": [f"${LASTING_PERMIT}.queue", "$queue"]},
+            LASTING_PERMIT: {"$ifNull": [f"${LASTING_PERMIT}.claim_id", f"${LASTING_PERMIT}"]},
+        }
+        if frees_key:
+            fields |= {"key_held": "$$REMOVE", "key_changed": True, AWAITS_RELAY: "$$REMOVE"}
+        query = {**edge_filter(edge, self._tenant, [effect_id], claim.claim_id), "revoked": {"$ne": True}}
+        return self._update(query, [*edge_update(edge, TransitionValues(duration=delay)), {"$set": fields}])
 
-    def _behind_ordered(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> list[StoredEffect]:
-        """Return the calls that a later call with the same ordering key has overtaken.
+    def place_relayed(self, key: str, holder_id: str, until: datetime) -> None:
+        """Move the relayed calls first and clear the marks last, so that the next claim continues after a crash."""
+        is_late = {"$or": [{CALLED_AT: {"$type": "date"}}, {AWAITS_RELAY: {"$lte": until}}]}
+        fields = ["position", CALLED_AT, AWAITS_RELAY]
+        options = {"sort": [("position", 1), ("_id", 1)], "hint": "ordered", "batch_size": 10_000}
+        blocked = self._find(EFFECTS, {**self._blocked(key), **is_late}, fields, latest=True, **options)
+        holder = self._read({"_id": holder_id, "tenant_id": self._tenant}, fields)
+        last_mark = min(until, max((_time(call, AWAITS_RELAY) for call in (*holder, *blocked)), default=EPOCH))
+        writes: list[UpdateOne | UpdateMany] = []
+        position = 0
+        for call in blocked:
+            if EPOCH < _time(call, CALLED_AT) <= last_mark:
+                # The times are estimates, so they must not change the order of the relayed calls among themselves.
+                position = min(max(in_ms(call[CALLED_AT]) * 1000, position + 1), stored_count(call, "position"))
+                own = {"_id": call["_id"], **self._blocked(key)}
+                writes.append(UpdateOne(own, {"$set": {"position": position}}, hint=BY_ID))
+        marked = {**self._blocked(key), AWAITS_RELAY: {"$lte": until}}
+        writes.append(UpdateMany(marked, {"$unset": {AWAITS_RELAY: ""}}, hint="ordered"))
+        with translated():
+            self._effects.bulk_write(writes, ordered=True)
 
-        The key's counter shows whether it has had a later call. If an earlier call holds the key, the later one is
-        still waiting, and has overtaken nothing.
-        """
-        keyed = _new_ordering_keys(calls)
-        counters = self._read_field(_COUNTERS, [self._counter_id(key) for _call, key in keyed], "last")
-        followed = [(call, key) for call, key in keyed if _is_later(counters.get(self._counter_id(key)), call)]
-        if not followed:
-            return []
-        names = [key for _call, key in followed]
-        holding = {"tenant_id": self._tenant, "ordering_key": {"$in": names}, "key_held": True}
-        holders = self._find(EFFECTS, holding, ["ordering_key", "position"], hint="key_held")
-        positions = {holder["ordering_key"]: holder.get("position") for holder in holders}
-        return [call for call, key in followed if key not in positions or _is_later(positions[key], call)]
+    def overtaking_call(self, effect_id: str, key: str) -> str | None:
+        of_key = {"_id": join_key(self._tenant, key), "tenant_id": self._tenant}
+        found = self._find(UNIQUE_KEYS, of_key, ["receipts"], hint=BY_ID)
+        in_order = (task_key(self._tenant, task_id) for one in found for _write_id, task_id in stored_receipts(one))
+        ids = set(takewhile(lambda one: one != effect_id, in_order))
+        if not ids:
+            return None
+        query = {"_id": {"$in": [effect_id, *ids]}, "tenant_id": self._tenant, "debounce_key": key}
+        query |= {"claims": {"$gt": 0}, "revoked": {"$ne": True}, "outcome": {"$nin": list(CANCELLED_OUTCOMES)}}
+        tasks = {one["_id"]: one for one in self._read(query, ["created_at", CALLED_AT, AWAITS_RELAY, NAMED])}
+        own = tasks.get(effect_id)
+        if own is None:
+            return None
+        # A relayed call can only have been overtaken by one whose sender could not ask PostgreSQL.
+        newest = max((one for one in tasks.values() if NAMED in own or AWAITS_RELAY in one), key=_called, default=own)
+        if _called(newest) <= _called(own) + _CLOCK_ERROR:
+            return None
+        return next((stored_text(one, "message") for one in self._read({**query, "_id": newest["_id"]}, None)), None)
 
-    def _behind_debounced(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> list[StoredEffect]:
-        """Return the debounced calls whose key's newest task was called later, and has started."""
-        debounced = [(call, keys.unique) for call, keys in calls if keys.unique and keys.unique.debounce is not None]
-        key_ids = {call.effect_id: join_key(self._tenant, unique.key) for call, unique in debounced}
-        newest = self._read_field(UNIQUE_KEYS, list(key_ids.values()), "newest")
-        task_keys = {key_id: task_key(self._tenant, str(task_id)) for key_id, task_id in newest.items()}
-        started = {"_id": {"$in": list(task_keys.values())}, "tenant_id": self._tenant, "state": {"$in": _STARTED}}
-        tasks = self._find(EFFECTS, started, ["created_at"], hint=BY_ID) if task_keys else ()
-        called_at = {task["_id"]: in_ms(task["created_at"]) * 1000 for task in tasks}
-        return [call for call, _ in debounced if _is_later(called_at.get(task_keys.get(key_ids[call.effect_id])), call)]
+    def _blocked(self, key: str) -> dict[str, Any]:
+        return {"tenant_id": self._tenant, "ordering_key": key, "state": State.BLOCKED.value}
 
-    def _read_field(self, collection: str, ids: Sequence[str], name: str) -> dict[str, Any]:
-        query = {"_id": {"$in": list(set(ids))}, "tenant_id": self._tenant}
-        found = self._find(collection, query, [name], hint=BY_ID) if ids else ()
-        return {document["_id"]: document.get(name) for document in found}
-
-    def _counter_id(self, key: str) -> str:
-        return join_key(self._tenant, key)
-
-    def _lacks_keys(self, spared_workers: Collection[str]) -> dict[str, Any]:
+    def _lacks_keys(self, spared_workers: Collection[str], before: int = 0) -> dict[str, Any]:
         """Return the filter for calls that lack keys and are not revoked, suspended or claimed by a spared worker."""
         may_be_running = {"state": State.CLAIMED.value, "claimed_by": {"$in": list(spared_workers)}}
         is_suspended = {"waits_for": {"$exists": True}}
         return {
             "tenant_id": self._tenant,
             **LACKS_KEYS,
+            **({NAMED_POSITION: {"$gt": 0, "$lt": before}} if before else {}),
             "revoked": {"$ne": True},
             "$nor": [may_be_running, is_suspended],
         }
+
+
+def _time(call: Mapping[str, Any], field: str) -> datetime:
+    """Return a stored time, or EPOCH if it is missing or damaged."""
+    value = call.get(field)
+    return value if isinstance(value, datetime) else EPOCH
+
+
+def _called(task: Mapping[str, Any]) -> datetime:
+    """Return the time of the call whose arguments a debounced task has."""
+    return _time(task, CALLED_AT if CALLED_AT in task else "created_at")

@@ -23,6 +23,7 @@ from pymongo import UpdateMany, UpdateOne
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import StagedKey, is_staging_key
+from outbox_core.engine.keys.store.named_codec import own_positions
 from outbox_core.engine.keys.store.staged_codec import next_positions, staged_filter
 from outbox_core.engine.model.effect import DueEffect, Unblocked
 from outbox_core.engine.model.flow import BACKFILL_RANK, LAUNCH_KEYS
@@ -44,6 +45,7 @@ from outbox_core.errors import ClaimLostError, TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
+    from datetime import datetime
 
     from pymongo.client_session import ClientSession
     from pymongo.database import Database
@@ -236,9 +238,23 @@ class Ordering(EffectCollections):
             self._update(_still_waiting(blocked | first), edge_update(UNBLOCK, TransitionValues()), transaction)
 
     def _positions(
-        self, tasks: Sequence[NewTask], transaction: Transaction | None, *, in_application: bool
+        self, tasks: Sequence[NewTask], now: datetime, transaction: Transaction | None, *, in_application: bool
     ) -> list[int]:
-        """Return each task's position in its ordering key, or 0.
+        """Return each task's position, or 0 if it needs none from a counter."""
+        own = own_positions.get()
+        positions = self._allocate(tasks, own.least(now), transaction, in_application=in_application)
+        if any(positions):
+            own.note(max(positions), now)
+            if any(task.named and not task.key for task in tasks):
+                # A call by name may get any of the keys, so all are numbered together. The counters then catch up.
+                positions = [max(position, own.next(now)) for position in positions]
+                own.note(max(self._allocate(tasks, max(positions), transaction, in_application=in_application)), now)
+        return positions
+
+    def _allocate(
+        self, tasks: Sequence[NewTask], least: int, transaction: Transaction | None, *, in_application: bool
+    ) -> list[int]:
+        """Return a new position in each task's ordering key, from `least` on, or 0 if it has no key.
 
         An application's transaction must not lock a counter, so its positions are allocated outside it, as are those
         of staged calls. The outbox's own transactions are short, and must fail at once if a counter is locked.
@@ -248,22 +264,24 @@ class Ordering(EffectCollections):
             return [0] * len(tasks)
         counts = Counter(filter(None, counters))
         if transaction is None:
-            first = _advance(self._database, counts, None)
+            first = _advance(self._database, counts, least, None)
         else:
             outside = {one: count for one, count in counts.items() if in_application or is_staging_key(one.key)}
             inside = {one: count for one, count in counts.items() if one not in outside}
-            first = self._advance_beside(transaction, outside)
-            first |= _advance(transaction.database, inside, session_of(transaction))
+            first = self._advance_beside(transaction, outside, least)
+            first |= _advance(transaction.database, inside, least, session_of(transaction))
         positions = {counter: itertools.count(position) for counter, position in first.items()}
         return [next(positions[counter]) if counter else 0 for counter in counters]
 
-    def _advance_beside(self, transaction: Transaction, counts: Mapping[_Counter, int]) -> dict[_Counter, int]:
+    def _advance_beside(
+        self, transaction: Transaction, counts: Mapping[_Counter, int], least: int
+    ) -> dict[_Counter, int]:
         """Advance the counters outside the transaction, so that it does not lock them."""
         if not counts:
             return {}
         take_snapshot(transaction)
         with blocked_as_contention():
-            return _advance(self._database, counts, None)
+            return _advance(self._database, counts, least, None)
 
     def key_holder(self, key: str) -> StoredEffect | None:
         query = {"tenant_id": self._tenant, "ordering_key": key, "key_held": True}
@@ -321,14 +339,15 @@ def _due_effect(effect: Mapping[str, Any]) -> DueEffect:
 
 
 def _advance(
-    database: Database[dict[str, Any]], counts: Mapping[_Counter, int], session: ClientSession | None
+    database: Database[dict[str, Any]], counts: Mapping[_Counter, int], least: int, session: ClientSession | None
 ) -> dict[_Counter, int]:
     """Allocate positions above those of every call that has returned, and return the first of each counter."""
     if not counts:
         return {}
     updates = {}
     for counter, count in counts.items():
-        fields = {"tenant_id": {"$literal": counter.tenant_id}, "last": next_positions("$last", count), "at": NOW}
+        last = next_positions("$last", count, least)
+        fields = {"tenant_id": {"$literal": counter.tenant_id}, "last": last, "at": NOW}
         updates[join_key(*counter)] = [{"$set": fields}]
     documents = database.get_collection("ordering_keys", read_concern=LOCAL)
     reached = {one["_id"]: one["last"] for one in upserted(documents, updates, session)}

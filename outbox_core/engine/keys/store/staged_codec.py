@@ -46,13 +46,13 @@ def first_batch(documents: Iterable[dict[str, Any]], limit: int) -> StagedBatch:
     return StagedBatch(taken, is_complete=True)
 
 
-def next_positions(field: str, count: int) -> dict[str, Any]:
-    """Return the expression that advances a counter of positions.
+def next_positions(field: str, count: int, least: int = 0) -> dict[str, Any]:
+    """Return the expression that advances a counter of positions, starting at `least` or later.
 
     A counter never lags the time in microseconds, so it stays monotonic after it has expired.
     """
     stored = {"$convert": {"input": field, "to": "long", "onError": 0, "onNull": 0}}
-    return {"$add": [{"$max": [stored, {"$multiply": [{"$toLong": NOW}, 1000]}]}, count]}
+    return {"$add": [{"$max": [stored, {"$multiply": [{"$toLong": NOW}, 1000]}, least]}, count]}
 
 
 def staged_filter(key: StagedKey) -> dict[str, Any]:
