@@ -47,7 +47,7 @@ READS = frozenset(
         "staged.waiting",
         "effects.key_holder",
         "effects.without_keys",
-        "effects.overtaken",
+        "effects.older_calls",
         "effects.revocation_times",
         "effects.revoked_early",
         "effects.revocations_of",

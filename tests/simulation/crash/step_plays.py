@@ -45,7 +45,7 @@ class _ActorOutbox(TaskMethods, SignalMethods):
     _waiting_rows = WaitingRows()
     _in_thread = _sql_calls = _receipts = _substitute = None
 
-    def _stored_in_sql(self, *_):
+    def _stored_in_sql(self, *_, **__):
         return False
 
     _rows_wait = _stored_behind_rows = _stored_in_sql

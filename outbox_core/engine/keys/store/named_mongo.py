@@ -98,20 +98,22 @@ class NamedCalls(EffectCollections):
         """Move the relayed calls first and clear the marks last, so that the next claim continues after a crash."""
         is_late = {"$or": [{CALLED_AT: {"$type": "date"}}, {AWAITS_RELAY: {"$lte": until}}]}
         fields = ["position", CALLED_AT, AWAITS_RELAY]
-        options = {"sort": [("position", 1), ("_id", 1)], "hint": "ordered", "batch_size": 10_000}
+        options: dict[str, Any] = {"sort": [("position", 1), ("_id", 1)], "hint": "ordered", "batch_size": 10_000}
         blocked = self._find(EFFECTS, {**self._blocked(key), **is_late}, fields, latest=True, **options)
         holder = self._read({"_id": holder_id, "tenant_id": self._tenant}, fields)
-        last_mark = min(until, max((_time(call, AWAITS_RELAY) for call in (*holder, *blocked)), default=EPOCH))
+        marked = [stored_count(call, "position") for call in (*holder, *blocked) if AWAITS_RELAY in call]
+        last = min(in_ms(until) * 1000, max(marked, default=0))
         writes: list[UpdateOne | UpdateMany] = []
         position = 0
         for call in blocked:
-            if EPOCH < _time(call, CALLED_AT) <= last_mark:
-                # The times are estimates, so they must not change the order of the relayed calls among themselves.
-                position = min(max(in_ms(call[CALLED_AT]) * 1000, position + 1), stored_count(call, "position"))
+            called = in_ms(_time(call, CALLED_AT)) * 1000
+            if 0 < called <= last:
+                # It goes ahead of the calls of its millisecond. Relayed calls keep their order, whatever their times.
+                position = min(max(called - 1000, position + 1), stored_count(call, "position"))
                 own = {"_id": call["_id"], **self._blocked(key)}
                 writes.append(UpdateOne(own, {"$set": {"position": position}}, hint=BY_ID))
-        marked = {**self._blocked(key), AWAITS_RELAY: {"$lte": until}}
-        writes.append(UpdateMany(marked, {"$unset": {AWAITS_RELAY: ""}}, hint="ordered"))
+        caught_up = {**self._blocked(key), AWAITS_RELAY: {"$lte": until}}
+        writes.append(UpdateMany(caught_up, {"$unset": {AWAITS_RELAY: ""}}, hint="ordered"))
         with translated():
             self._effects.bulk_write(writes, ordered=True)
 
