@@ -304,13 +304,19 @@ class Wiring(OutboxBase):
             return False
         return self._waiting_rows.exist(self.postgres.calls, self.runtime, texts)
 
-    def _stored_behind_rows(self, texts: Sequence[str], payloads: Callable[[], Iterable[str]]) -> bool:
+    def _stored_behind_rows(
+        self, texts: Sequence[str], payloads: Callable[[], Iterable[str]], *, can_wait: bool = False
+    ) -> bool | None:
         waits = self._rows_wait(texts)
         if waits and self._waiting_rows.add(self.postgres.calls, self.runtime, list(payloads())):
             return True
-        if waits is not False:
-            self._waiting_rows.report(self.runtime, "a call, signal or event is stored directly")
-        return False
+        if waits is False:
+            return False
+        if can_wait:
+            self._waiting_rows.warn(self.runtime, "calls with ordering keys wait for the relay")
+        else:
+            self._waiting_rows.report(self.runtime, "a signal or event is stored directly")
+        return None
 
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
         from outbox_core.engine.mongo.sessions import in_thread

@@ -263,14 +263,8 @@ class Check(Enum):
     RELAY_NOT_CHECKED = (
         "relay-not-checked",
         Response.REPORTED,
-        "PostgreSQL cannot be read, so a new call, signal or event can overtake an earlier one that still waits there.",
+        "PostgreSQL cannot be read, so a new event, or a signal by id, can overtake an earlier one that waits there.",
         "Restore the server, or correct the address and the privileges of the user in `OUTBOX_POSTGRES_URL`.",
-    )
-    CALL_OVERTAKEN = (
-        "call-overtaken",
-        Response.REPORTED,
-        "A later call took the key before a worker had computed it for a `send_task` call, so they run out of order.",
-        "Import the task in every service that calls it, or pass the key to each `send_task`.",
     )
     DUPLICATE_DIFFERS = (
         "duplicate-differs",

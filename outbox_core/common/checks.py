@@ -19,6 +19,7 @@ _LIBRARIES = frozenset({"outbox_core", "celery", "kombu", "pymongo", "vine", "co
 _IDS = frozenset(check.id for check in Check)
 _DELETED_IDS = frozenset(
     {
+        "call-overtaken",
         "call-while-suspending",
         "missed-scheduled-event",
         "model-with-aliases",

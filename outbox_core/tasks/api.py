@@ -42,6 +42,7 @@ from outbox_core.tasks.sql.rows import (
     texts_about,
     texts_of_keys,
 )
+from outbox_core.tasks.sql.waiting_rows import awaiting_relay
 from outbox_core.tasks.steps.outside import should_revoke
 from outbox_core.tasks.threads import check_thread_lookup
 
@@ -149,12 +150,22 @@ class TaskMethods(OutboxBase):
                 recent_calls().extend(map(MadeCall.of, tasks))
             return None
         texts = self._texts_of_earlier_rows(tasks) if within is None else ()
-        if texts and self._stored_behind_rows(texts, partial(encode_calls, tasks)):
+        is_in_sql = bool(texts) and self._stored_behind_rows(texts, partial(encode_calls, tasks), can_wait=True)
+        if is_in_sql:
             recent_calls().extend(map(MadeCall.of, tasks))
             return None
+        if is_in_sql is None:
+            tasks = list(map(awaiting_relay, tasks))
+        elif within is not None:
+            tasks = self._behind_relay(tasks)
         if within is not None and any(task.unique for task in tasks) and self._has_relay:
             tasks = list(map(_staged_if_unique, tasks))
         return enqueue_tasks(self.store, self.runtime, tasks, within)
+
+    def _behind_relay(self, tasks: Sequence[NewTask]) -> Sequence[NewTask]:
+        """Make the calls of a MongoDB transaction wait for the relay, if earlier ones may be in PostgreSQL."""
+        texts = self._texts_of_earlier_rows(tasks) if self._has_sql_calls else ()
+        return list(map(awaiting_relay, tasks)) if texts and self._rows_wait(texts) is not False else tasks
 
     def _texts_of_earlier_rows(self, tasks: Sequence[NewTask]) -> list[str]:
         """Return the texts of the SQL rows that these calls must follow. A call by name may get any key."""

@@ -266,17 +266,6 @@ EXAMPLES = {
         """,
         "MongoDB",
     ),
-    "call-overtaken": example(
-        """
-        @app.task(ordering_key=lambda account, amount: account)
-        def book(account, amount): ...
-
-        other_service.send_task("shop.book", ["ann", 5])
-        time.sleep(0.1)  # No worker computes its key in this time.
-        book.delay("ann", -5)
-        """,
-        "MongoDB",
-    ),
     "duplicate-differs": example("""
         mail.apply_async([17], task_id="receipt")
         mail.apply_async([18], task_id="receipt")
@@ -311,7 +300,7 @@ EXAMPLES = {
     "relay-not-checked": example(
         """
         # OUTBOX_POSTGRES_URL is set, and that server is down.
-        mail.apply_async([17], ordering_key="ann")
+        outbox.publish("order.paid")
         """,
         "deployment",
     ),

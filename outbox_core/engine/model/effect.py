@@ -534,6 +534,8 @@ class NewTask:
     """A change to a chord that is stored together with it; see `engine/workflows/chords.py`."""
     named: Named | None = None
     """Set if its sender could not compute its task's keys; see `engine/keys/named.py`."""
+    awaits_relay: bool = False
+    """Whether earlier calls with its keys may wait in PostgreSQL; see `tasks/running/order.py`."""
     key: OrderingKey | None = None
     """Its ordering key."""
     charges: Charges = ()
@@ -653,6 +655,10 @@ class StoredCall:
     lasting_permit: LastingPermit | None = None
     held_keys: tuple[str, ...] = ()
     """If it `is_named`, the ordering keys and lasting limits of the tasks that wait for it."""
+    position: int = 0
+    """Its position in its ordering key."""
+    awaits_relay: datetime | None = None
+    """When it was called, if earlier calls with its ordering key may wait in PostgreSQL."""
 
 
 @dataclass(frozen=True, slots=True)

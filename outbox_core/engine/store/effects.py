@@ -100,7 +100,7 @@ class MongoEffectStore(
         size = self._limits.command_rows
         for start in range(0, len(tasks), size):
             some = tasks[start : start + size]
-            positions = self._positions(some, transaction, in_application=in_application)
+            positions = self._positions(some, now, transaction, in_application=in_application)
             inserted = self._insert_tasks(
                 some, positions, now, transaction, holders or {}, marks=in_application and marks
             )

@@ -12,7 +12,7 @@ from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.common.tags import tag_fields
 from outbox_core.common.times import Time
 from outbox_core.engine.keys.named import NAMED
-from outbox_core.engine.keys.store.named_codec import named_fields
+from outbox_core.engine.keys.store.named_codec import order_fields
 from outbox_core.engine.keys.store.unique_codec import key_fields
 from outbox_core.engine.keys.turns import AWAITS_KEY
 from outbox_core.engine.limits.charges import charge_fields, read_charges
@@ -134,6 +134,9 @@ def decode_effect(document: dict[str, Any]) -> Effect:
         if NAMED in document:
             stored = StoredEffect(document)
             call = replace(call, is_named=True, lacks_keys=stored.lacks_keys, held_keys=stored.named.held_keys)
+        if fields["ordering_key"]:
+            stored = StoredEffect(document)
+            call = replace(call, position=stored.position, awaits_relay=stored.awaits_relay)
         if LASTING_PERMIT in document:
             call = replace(call, lasting_permit=read_lasting_permit(document))
         if isinstance(document.get(DEADLINE_AT), datetime):
@@ -231,8 +234,7 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         document["default_queue"] = task.default_queue
     if task.deadline:
         document |= task.deadline.fields(now)
-    if task.named:
-        document |= named_fields(task.named, now)
+    document |= order_fields(task, now, position)
     if task.key:
         document |= task.key.fields(position, task.rank)
     if task.unique:

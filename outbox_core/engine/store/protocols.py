@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.keys.named import OlderCalls
     from outbox_core.engine.keys.staged import StagedKey
     from outbox_core.engine.keys.turns import Turn
     from outbox_core.engine.model.chunks import Chunk
@@ -425,11 +426,12 @@ class EffectStore(EffectWriter, Protocol):
         """
 
     def without_keys(
-        self, names: Collection[str], skipped_ids: Collection[str], spared_workers: Collection[str]
+        self, names: Collection[str], skipped_ids: Collection[str], spared_workers: Collection[str], before: int = 0
     ) -> Sequence[StoredEffect]:
         """Return the first calls by name of the tasks in `names` that still lack their keys.
 
-        The calls in `skipped_ids` are omitted, and so are the calls that one of `spared_workers` has claimed.
+        The calls in `skipped_ids` are omitted, and so are the calls that one of `spared_workers` has claimed. If
+        `before` is set, so are the calls from that position on.
         """
 
     def give_keys(self, calls: Sequence[tuple[StoredEffect, CallKeys]], spared_workers: Collection[str]) -> None:
@@ -438,8 +440,23 @@ class EffectStore(EffectWriter, Protocol):
         A call is skipped if it already has its keys, or if one of `spared_workers` has claimed it.
         """
 
-    def overtaken(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> Sequence[StoredEffect]:
-        """Return the given calls by name that a later call with the same ordering or debounce key has overtaken."""
+    def older_calls(self, key: str, position: int, names: Collection[str]) -> OlderCalls:
+        """Look for calls before a position that wait for an ordering key, or are of `names` and lack their keys."""
+
+    def put_back(self, claim: Claim, effect_id: str, delay: timedelta = ..., *, frees_key: bool) -> bool:
+        """End the claim of a call that has not started, and its lasting permit. Returns False if it is revoked or lost.
+
+        With `frees_key`, the call waits for its ordering key again, at the same position, and no longer for the relay.
+        """
+
+    def place_relayed(self, key: str, holder_id: str, until: datetime) -> None:
+        """Move an ordering key's relayed calls ahead of the later calls that have waited for the relay.
+
+        All calls that were made before `until` must have been relayed. Blocked calls up to then stop waiting for that.
+        """
+
+    def overtaking_call(self, effect_id: str, key: str) -> str | None:
+        """Return the message of a later debounced call that started before a named or relayed one got the key."""
 
     def count_in_key(self, *keys: str) -> int:
         """Count the effects that hold these ordering keys or wait for them, up to about MAX_SIGNALS."""

@@ -36,6 +36,7 @@ from outbox_core.tasks.sql.rows import (
     texts_about,
     texts_of_keys,
 )
+from outbox_core.tasks.sql.waiting_rows import awaiting_relay
 from outbox_core.tasks.steps.delivering import CancelledRecipientError, delivery_call, send_signal
 from outbox_core.tasks.steps.entities import Signature, entity_delivery, entity_key, send_to_entity, target_of
 from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
@@ -119,10 +120,13 @@ class SignalMethods(OutboxBase):
         rows = partial(encode_calls, [delivery])
         if self._stored_in_sql(within, rows):
             return None
-        if within is None and self._stored_behind_rows(texts_of_keys([call, delivery]), rows):
+        is_in_sql = within is None and self._stored_behind_rows(texts_of_keys([call, delivery]), rows, can_wait=True)
+        if is_in_sql:
             return None
         effects = self.tenant(call.tenant_id).effects
-        if within is None and not effects.count_in_key(entity_key(unique_of(call).key).name):
+        if is_in_sql is None:
+            delivery = awaiting_relay(delivery)
+        elif within is None and not effects.count_in_key(entity_key(unique_of(call).key).name):
             with suppress(CallEndedError):
                 return send_to_entity(self.store, self.runtime, call, signal, may_repeat=may_repeat)
         enqueue_tasks(self.store, self.runtime, [delivery], within)

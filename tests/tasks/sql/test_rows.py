@@ -60,6 +60,7 @@ NOT_CARRIED = {
     "continues",
     "kept_position",  # Only the call of an undo has this.
     "keeps_key",  # Only a replacement has this.
+    "awaits_relay",  # A row is behind the earlier rows already.
     "merged_calls",  # Calls are merged only in MongoDB.
     "chunks",  # They have rows of their own.
     "result_number",  # It has a meaning only in the sender's process.

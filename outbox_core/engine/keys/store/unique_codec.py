@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.tags import TAGS, TRACED_TAGS, tag_fields
+from outbox_core.engine.keys.named import AWAITS_RELAY, CALLED_AT
 from outbox_core.engine.keys.staged import unmerged
 from outbox_core.engine.keys.turns import AWAITS_KEY, UNSHARED
 from outbox_core.engine.keys.unique import expiry, unique_fields, unique_of
@@ -102,8 +103,11 @@ def _changed_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, n
     is_older = call.origin is not None and _has_newer_data(
         waiting, call.origin.seq, is_backfilled=call.rank == BACKFILL_RANK
     )
-    if is_debounced and is_older:  # The newest event wins.
+    is_overtaken = call.relayed and call.called_at and call.called_at < waiting.get(AWAITS_RELAY, call.called_at)
+    if is_debounced and (is_older or is_overtaken):  # The newest event or call wins.
         return fields
+    if is_debounced:
+        fields |= {CALLED_AT: call.called_at or now, **({AWAITS_RELAY: now} if call.awaits_relay else {})}
     if is_debounced or (_is_backfilled(waiting) and not is_older):
         fields["message"] = _expiring(call.message, expires) if own else call.message
         fields |= _fields_of_arguments(waiting, call, is_shared="origin" in fields)

@@ -15,6 +15,7 @@ from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.tags import TAGS
+from outbox_core.engine.keys.named import AWAITS_RELAY
 from outbox_core.engine.keys.staged import UNMERGED, StagedKey, unmerged
 from outbox_core.engine.keys.store.unique_codec import STARTED, as_expressions
 from outbox_core.engine.keys.turns import AWAITS_KEY, UNSHARED
@@ -46,7 +47,7 @@ RECEIPTS = 100
 
 TASK_FIELDS = [
     "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
-    "rank", "position",
+    "rank", "position", AWAITS_RELAY,
     "revoked", "claims", "outcome", "done_at", "replaced_by", "origin", "ordering_key", "updated_at", "last_staged",
     "without_undo", "received", AWAITS_KEY, TAGS, *STARTED,
 ]  # fmt: skip
