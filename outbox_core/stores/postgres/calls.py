@@ -106,6 +106,10 @@ class PostgresCalls:
         """Return whether a committed row waits, in one round trip."""
         return bool(self._query("SELECT id FROM OUTBOX.calls ORDER BY id LIMIT 1"))
 
+    def has_row_older_than(self, age: timedelta) -> bool:
+        first = self._query("SELECT created_at, statement_timestamp() AS now FROM OUTBOX.calls ORDER BY id LIMIT 1")
+        return any(_age(row) > age for row in first)
+
     def waiting_events(self, tenant_ids: Collection[str] | None, limit: int) -> Mapping[str, str]:
         """Map the ids of the first rows to ALL_TENANTS if they hold an event of one of the tenants, or else to ""."""
         if not self._has_had_rows:

@@ -1,28 +1,47 @@
-"""Patches and private names of psycopg and SQLAlchemy. Neither is imported here, because both are optional."""
+"""Patches and private names of psycopg and SQLAlchemy. Both libraries are optional."""
 
 # ruff: noqa: ANN401, SLF001 - the libraries are optional, and these of their names are private
 
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
+from importlib import import_module
 from typing import Any
 
 
 def cancel_queries_on(error: type[BaseException]) -> None:
-    """Make psycopg 3 cancel a query that this exception interrupts, as it does for KeyboardInterrupt.
+    """Make psycopg 3 cancel a query that this exception interrupts, as it does for KeyboardInterrupt and SystemExit.
 
-    Otherwise the query goes on, and its connection stays busy. The patch is applied when the exception is created,
-    because a task may import psycopg just before its query.
+    Otherwise the query goes on, and keeps its locks. The patch is applied when the exception is created, because a
+    task may import psycopg just before its query.
     """
+    initialize = error.__init__
 
     def __init__(self: BaseException, *args: object) -> None:  # noqa: N807 - it becomes the method
-        super(error, self).__init__(*args)
-        module: Any = sys.modules.get("psycopg.connection")
-        known = getattr(module, "_INTERRUPTED", None)  # A class in older versions, and a tuple in newer ones.
-        if known and not isinstance(self, known):
-            module._INTERRUPTED = (*known, error) if isinstance(known, tuple) else (known, error)
+        initialize(self, *args)
+        _add_interruption(error)
 
     error.__init__ = __init__  # type: ignore[method-assign]
+
+
+def cancel_queries_of_greenlets() -> None:
+    """Like `cancel_queries_on`, for the exceptions with which the gevent pool ends a task.
+
+    The pool creates its timeout before the task begins, so psycopg is imported now if it is installed.
+    """
+    if gevent := sys.modules.get("gevent"):
+        with suppress(ImportError):
+            import_module("psycopg")
+        _add_interruption(gevent.Timeout)
+        _add_interruption(gevent.GreenletExit)
+
+
+def _add_interruption(error: type[BaseException]) -> None:
+    module: Any = sys.modules.get("psycopg.connection")
+    known = getattr(module, "_INTERRUPTED", None)  # A class in older versions, and a tuple in newer ones.
+    if known and not issubclass(error, known):
+        module._INTERRUPTED = (*known, error) if isinstance(known, tuple) else (known, error)
 
 
 def sessions_using(driver: object) -> list[tuple[Any, Any]]:

@@ -38,8 +38,12 @@ _COMPLETE = """INSERT INTO OUTBOX.receipts (mongo_db, effect_id, key, live_at, i
 SELECT %s::text, %s::text, %s::text, %s::text::timestamptz, %s::text::interval WHERE txid_current()::text = %s
 ON CONFLICT (mongo_db, effect_id, key) DO UPDATE SET result = %s RETURNING result IS NOT NULL"""
 
+_MARK = """INSERT INTO OUTBOX.receipts (mongo_db, effect_id, key, live_at, id_window)
+VALUES (%s, %s, %s, %s::text::timestamptz, %s::text::interval)
+ON CONFLICT (mongo_db, effect_id, key) DO UPDATE SET result = %s RETURNING true"""
+
 _BLANKS = " \t"
-"""The digits of the hashes that follow a result. A JSON parser ignores them."""
+"""The digits of the hashes and the mark that follow a result. A JSON parser ignores them."""
 
 _ERASE = """UPDATE OUTBOX.receipts SET result = NULL
 WHERE mongo_db = %(mongo_db)s AND effect_id = ANY(%(ids)s) AND result IS NOT NULL"""
@@ -75,11 +79,14 @@ class PostgresReceipts:
         with savepoint(session):
             transaction = fetch(session, _INSERT, row)
             if transaction is None:
-                return _found(receipt, fetch(session, _READ, ()))
-            result = write()
-            completed = fetch(session, _COMPLETE, [*row, transaction[0], _with_hashes(result, receipt)])
+                written = _found(receipt, fetch(session, _READ, ()))
+                if receipt.run_mark is not None:
+                    fetch(session, _MARK, [*row, _as_text(written, receipt)])
+                return written
+            written = Written(write(), receipt.task_arguments, receipt.own_arguments, is_new=True)
+            completed = fetch(session, _COMPLETE, [*row, transaction[0], _as_text(written, receipt)])
             _require_completed(receipt, completed)
-        return Written(result, receipt.task_arguments, receipt.own_arguments, is_new=True)
+        return written
 
     async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> Written:
         fetch = self._connections.afetch
@@ -87,11 +94,14 @@ class PostgresReceipts:
         async with async_savepoint(session):
             transaction = await fetch(session, _INSERT, row)
             if transaction is None:
-                return _found(receipt, await fetch(session, _READ, ()))
-            result = await write()
-            completed = await fetch(session, _COMPLETE, [*row, transaction[0], _with_hashes(result, receipt)])
+                written = _found(receipt, await fetch(session, _READ, ()))
+                if receipt.run_mark is not None:
+                    await fetch(session, _MARK, [*row, _as_text(written, receipt)])
+                return written
+            written = Written(await write(), receipt.task_arguments, receipt.own_arguments, is_new=True)
+            completed = await fetch(session, _COMPLETE, [*row, transaction[0], _as_text(written, receipt)])
             _require_completed(receipt, completed)
-        return Written(result, receipt.task_arguments, receipt.own_arguments, is_new=True)
+        return written
 
     def _row(self, receipt: Receipt) -> list[str]:
         id_window = f"{receipt.id_window.total_seconds()} seconds"
@@ -137,8 +147,9 @@ def has_receipts(query: Queries) -> bool:
     return table is not None and table.used
 
 
-def _with_hashes(result: str, receipt: Receipt) -> str:
-    return f"{result}{_as_blanks(receipt.task_arguments)}\n{_as_blanks(receipt.own_arguments)}"
+def _as_text(written: Written, receipt: Receipt) -> str:
+    numbers = (written.task_arguments, written.own_arguments, receipt.run_mark)
+    return written.result + "\n".join(map(_as_blanks, numbers))
 
 
 def _as_blanks(number: int | None) -> str:
@@ -157,8 +168,8 @@ def _found(receipt: Receipt, row: Sequence[Any]) -> Written:
             "or the function committed the transaction or used its own name again"
         )
     result = stored.rstrip()
-    of_task, _, own = stored[len(result) :].partition("\n")
-    return Written(result, _from_blanks(of_task), _from_blanks(own), is_new=False)
+    of_task, own, mark, *_ = map(_from_blanks, f"{stored[len(result) :]}\n\n".split("\n"))  # Old receipts have fewer.
+    return Written(result, of_task, own, is_new=False, is_repeated=mark is not None and mark == receipt.run_mark)
 
 
 def _require_completed(receipt: Receipt, row: Sequence[Any] | None) -> None:

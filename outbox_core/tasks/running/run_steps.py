@@ -82,7 +82,7 @@ class RunSteps:
         return self.log
 
     def _new_log(self, transaction: object) -> StepLog:
-        sent = self.sent or SentCalls()
+        sent = self.sent or SentCalls(self._task.app)
         is_leaving = self._worker.is_leaving
         return self._log_class(self._task, self._run, self.output, sent, self._started_at, is_leaving, transaction)
 
@@ -165,7 +165,7 @@ class RunSteps:
             return call.send()
         with self._lock:
             log = self.log
-            sent = self.sent = log.sent if log else self.sent or SentCalls()
+            sent = self.sent = log.sent if log else self.sent or SentCalls(self._task.app)
         if not is_aside:
             return send_once(log, call) if log else sent.make(call, digest_of(call))
         if log and log.gate.in_progress and not current_origin().is_job:  # The thread may work for the step.

@@ -7,6 +7,7 @@ from contextlib import (
     AbstractContextManager,
     AsyncExitStack,
     ExitStack,
+    contextmanager,
     nullcontext,
     suppress,
 )
@@ -17,9 +18,7 @@ from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.reused_ids import failing_last
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.run.running import assigned, current_transaction
-from outbox_core.errors import (
-    OutboxError,
-)
+from outbox_core.errors import DefinitiveError, OutboxError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.uncommitted import expecting_calls, recent_calls
@@ -30,7 +29,7 @@ from outbox_core.tasks.sql.rows import (
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container, Sequence
+    from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 
     from outbox_core.base import OutboxBase
     from outbox_core.events.model import TenantEvent
@@ -67,6 +66,10 @@ class TaskBlock:
         self._stack = ExitStack()
         self._deferred = AsyncExitStack()
         self._awaits = True
+        self.refusal: Exception | None = None
+        """The error with which the last write was refused. A workflow records it with the calls."""
+        self.recorded_refusal: Exception | None = None
+        """The error with which this block was refused in an earlier run of the workflow. Its end raises that again."""
 
     def without_awaits(self) -> TaskBlock:
         """Declare that the body awaits nothing, so that an asynchronous SQL connection need not be watched."""
@@ -108,7 +111,7 @@ class TaskBlock:
     def _flush(self, within: object) -> None:
         if not self._work:
             return
-        with failing_last(self._outbox.runtime.checks):
+        with self._noting_refusal(), failing_last(self._outbox.runtime.checks):
             while self._work:
                 # Threads with a copy of the context may be adding calls.
                 self._is_writing = True
@@ -120,6 +123,15 @@ class TaskBlock:
                     raise
                 finally:
                     self._is_writing = False
+
+    @contextmanager
+    def _noting_refusal(self) -> Iterator[None]:
+        self.refusal = None
+        try:
+            yield
+        except DefinitiveError as error:
+            self.refusal = error
+            raise
 
     def __enter__(self) -> None:
         self._within = transaction_of(self._session, self._outbox)
@@ -137,6 +149,8 @@ class TaskBlock:
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         with self._close(kind):
             self._flush(self._within)
+            if self.recorded_refusal is not None:
+                raise self.recorded_refusal
 
     async def __aenter__(self) -> None:
         self._awaited = True
@@ -153,6 +167,8 @@ class TaskBlock:
                 await self._in_thread(self._flush, self._within)
             elif self._unwritten.revoked and is_sql_transaction(self._within):
                 await self._in_thread(self._renew_revocations, None)
+            if self.recorded_refusal is not None:
+                raise self.recorded_refusal
 
     def _renew_revocations(self, _session: object) -> None:
         """The relay applies only the revocations that are later than a call's row."""

@@ -15,6 +15,7 @@ from outbox_core.common.payload import require_json, to_json
 from outbox_core.engine.model.batches import BatchCall
 from outbox_core.engine.model.causes import current_work
 from outbox_core.engine.model.repeats import RECEIPTS_OF
+from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_launch, current_tenant
 from outbox_core.engine.workflows.steps import require_name
 from outbox_core.errors import InvalidInputError
@@ -98,7 +99,9 @@ def _stored_receipt(
             f"run_once {name!r}: this call has replaced another over {GRACE.days} days ago, so their receipts "
             "may have expired; check its writes, and then cancel it or repeat its event with a backfill and --again"
         )
-    return Receipt(name, effect_id, key, called_at, _id_window(outbox.runtime, effect), task_arguments, own_arguments)
+    id_window = _id_window(outbox.runtime, effect)
+    run_mark = None if is_replaying() else uses_of(effect).run_mark
+    return Receipt(name, effect_id, key, called_at, id_window, task_arguments, own_arguments, run_mark)
 
 
 def _eager_receipt(name: str, session: object, task: Any, own_arguments: int) -> Receipt:
@@ -106,7 +109,8 @@ def _eager_receipt(name: str, session: object, task: Any, own_arguments: int) ->
     task_arguments = _task_hash(request, lambda: (request.args or (), request.kwargs or {}))
     effect_id = task_key(current_tenant.get(), request.id)
     key = _key(name, session, task.name)
-    return Receipt(name, effect_id, key, datetime.now(UTC), DONE_TTL, task_arguments, own_arguments)
+    run_mark = uses_of(request).run_mark
+    return Receipt(name, effect_id, key, datetime.now(UTC), DONE_TTL, task_arguments, own_arguments, run_mark)
 
 
 def _name_of(runtime: Runtime, effect: Effect) -> str:

@@ -28,6 +28,11 @@ class Receipt(NamedTuple):
     """A hash of the task's arguments, in HASH_BITS bits. A bot or an inline call has none."""
     own_arguments: int
     """A hash of the function's arguments, without those that differ between runs, such as times."""
+    run_mark: int | None
+    """A random number of the run, in HASH_BITS bits. A replay, which must change nothing, has none.
+
+    Each use stores it in the caller's transaction, so a run finds its own mark only if that was not rolled back.
+    """
 
 
 class Written(NamedTuple):
@@ -38,13 +43,15 @@ class Written(NamedTuple):
     own_arguments: int | None
     """A hash is None if its writer had none, as in release 0.5.0."""
     is_new: bool
+    is_repeated: bool = False
+    """Whether the receipt had the mark of this run."""
 
 
 class Receipts(Protocol):
     """The table of receipts. Every method may raise TransientError."""
 
     def run(self, session: object, receipt: Receipt, write: Callable[[], str]) -> Written:
-        """Return what the receipt holds. If there is none, call `write` in a savepoint and store its result."""
+        """Mark the receipt and return its content. If there is none, call `write` in a savepoint to create it."""
 
     async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> Written:
         """Like `run`, for an asynchronous session."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -94,6 +94,9 @@ class SqlCalls(Protocol):
     def contains(self, texts: Sequence[str]) -> bool:
         """Return whether a committed row contains one of the texts, and False if there is no table."""
 
+    def has_row_older_than(self, age: timedelta) -> bool:
+        """Return whether the first committed row has waited for longer than `age`. This needs the right to read."""
+
     def find(self, text: str) -> SqlRow | None:
         """Return the first committed row that contains a text. Unlike `contains`, this needs the right to read."""
 
@@ -132,8 +135,6 @@ class SqlSignal:
     signal: Signal
     tenant_id: str | None
     own_tenant: str
-    age: timedelta = field(default=timedelta(0), compare=False)
-    """How long its row has waited for the relay."""
 
 
 def is_sql_session(session: object) -> bool:
@@ -261,10 +262,15 @@ def text_of_ordering_key(name: str) -> str:
     return f'"key":[{json.dumps(name)}'
 
 
+def text_of_unique_key(key: str) -> str:
+    """Return the text that marks the rows with a unique key."""
+    return f'"unique":{{"key":{json.dumps(key)}'
+
+
 def texts_of_keys(tasks: Sequence[NewTask]) -> list[str]:
     """Return the texts that mark the rows with the ordering or unique keys of these calls."""
     ordering = [text_of_ordering_key(task.key.name) for task in tasks if task.key]
-    unique = [f'"unique":{{"key":{json.dumps(task.unique.key)}' for task in tasks if task.unique]
+    unique = [text_of_unique_key(task.unique.key) for task in tasks if task.unique]
     return list(dict.fromkeys([*ordering, *unique]))
 
 
@@ -342,7 +348,7 @@ def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal | Tena
             return decode_event(content)
         if version in {FORMAT, UNDO_FORMAT}:
             if "signal" in content:
-                return replace(_signal(*content["signal"]), age=age)
+                return _signal(*content["signal"])
             return decode_calls(content["calls"], age)
     except (
         ValueError,

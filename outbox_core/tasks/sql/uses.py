@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from secrets import randbits
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
@@ -11,6 +12,7 @@ from outbox_core.engine.model.causes import current_work
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sql.fingerprints import Fingerprint
+from outbox_core.tasks.sql.receipts import HASH_BITS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,8 +29,8 @@ class Uses:
 
     calls: dict[str, tuple[Fingerprint, ...]] = field(default_factory=dict)
     """The call that each receipt stands for by its key, as it was before and after `run_once`."""
-    written: set[str] = field(default_factory=set)
-    """The keys of the receipts that this run has written."""
+    run_mark: int = field(default_factory=lambda: randbits(HASH_BITS))
+    """The mark that this run leaves on each receipt that it uses."""
     task_arguments: int | None = None
     """The hash of the task's arguments, once it has been computed."""
     refusal: InvalidInputError | None = None
@@ -105,18 +107,17 @@ class Use:
         key = self.receipt.key
         if written.is_new:
             self.uses.calls[key] = self._fingerprints()
-            self.uses.written.add(key)
             return
         try:
             self._check_task_arguments(written)
             self._check_call(self.uses.calls.get(key) or self.uses.calls.setdefault(key, self._fingerprints()))
+            if written.is_repeated:
+                detail = f"task {self.task_name}: run_once {self.receipt.name!r} is called twice in one run"
+                self.checks.fail(Check.RUN_ONCE_REPEATED, self.task_name, detail, example=self.task_id)
         except InvalidInputError as error:
             self._keep(error)
             raise
-        if key in self.uses.written:
-            detail = f"task {self.task_name}: run_once {self.receipt.name!r} is repeated after its write in one run"
-            self.checks.report(Check.RUN_ONCE_REPEATED, self.task_name, detail, example=self.task_id)
-        elif written.own_arguments not in {None, self.receipt.own_arguments}:
+        if not written.is_repeated and written.own_arguments not in {None, self.receipt.own_arguments}:
             detail = f"task {self.task_name} called run_once {self.receipt.name!r} with new arguments"
             detail += ", and got the result that was stored for the old ones"
             self.checks.report(Check.RESULT_OF_OTHER_ARGUMENTS, self.task_name, detail, example=self.task_id)
@@ -131,8 +132,8 @@ class Use:
             name = self.receipt.name
             example = f"{name}:{{item.id}}"
             raise InvalidInputError(
-                f"run_once {name!r}: this run has used the name for another function or other arguments, "
-                f"so this write would be skipped; give each write its own name, as in f{example!r}"
+                f"task {self.task_name}: run_once {name!r}: this run has used the name for another function or other "
+                f"arguments, so this write would be skipped; give each write its own name, as in f{example!r}"
             )
 
     def _check_task_arguments(self, written: Written) -> None:

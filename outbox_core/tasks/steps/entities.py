@@ -93,6 +93,13 @@ def entity_delivery(call: NewTask, signal: Signal, delivery_id: str) -> NewTask:
     )
 
 
+def with_time_sent(call: NewTask) -> NewTask:
+    """Return a relayed call. If it delivers a signal to an entity, that signal counts from the time of its row."""
+    if call.bot_id != SIGNAL_ENTITY or call.called_at is None:
+        return call
+    return replace(call, message=json.dumps({"sent_at": call.called_at.isoformat(), **json.loads(call.message)}))
+
+
 def route_key(call: NewTask, signal_id: str) -> str:
     """Return the key of a signal's route."""
     return f"outbox-route-{sha256(join_key(call.tenant_id, unique_of(call).key, signal_id).encode()).hexdigest()}"

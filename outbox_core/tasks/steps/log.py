@@ -27,6 +27,7 @@ from outbox_core.tasks import framework
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.steps.argument_checks import ArgumentChecks
+from outbox_core.tasks.steps.causes import errors_in
 from outbox_core.tasks.steps.failures import StepFailures
 from outbox_core.tasks.steps.findings import Findings
 from outbox_core.tasks.steps.gate import WAITS, RunGate, Suspension
@@ -370,6 +371,8 @@ class StepLog:
         gate = self.gate
         if (self.retries.is_interrupted or gate.refusal) and not self.sent.has_assumed:
             self.sent.note_followed(self.table.next_position)  # Otherwise each further try would repeat those calls.
+        if gate.stopped is None:
+            self.sent.withdraw_refusals(errors_in(error, self.failures.errors))
         with suppress(Suspension):
             self.writer.store_sent()
         with suppress(Suspension):

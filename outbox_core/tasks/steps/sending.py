@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import sys
 from functools import partial
@@ -28,7 +27,7 @@ def send_once(log: StepLog, call: Outgoing[Any]) -> Any:
         return _send_in_step(log, call, running[1]) if running[1].key in sent.taking_over else call.send()
     digest = digest_of(call)
     if sent.has_records and (recorded := sent.take(call.what, digest, elsewhere_after=_passed_position(log))):
-        return call.restore(json.loads(recorded))
+        return sent.restore(call, recorded)
     if gate.refusal is not None:
         raise gate.refusal
     if gate.stopped is not None:
@@ -74,7 +73,7 @@ def _send_in_step(log: StepLog, call: Outgoing[Any], step: StoredStep) -> Any:
     digest = digest_of(call)
     may_skip = step.kind is StepKind.RUN and not call.is_in_transaction()  # A transaction has other writes too.
     if may_skip and (recorded := sent.take_for_step(call.what, digest, step.label)):
-        return call.restore(json.loads(recorded))
+        return sent.restore(call, recorded)
     if sent.was_refused and sent.has_other(call.what):
         _check_new_call(log, call.what, digest, is_repeated=True)
     wait = log.table.path.expected

@@ -6,6 +6,9 @@ stores nothing.
 
 A record is a line with the call's place, a hash of its arguments and the JSON of its result. The place says which task
 was called after which step. It tells a call whose arguments have changed from a new call of the same task elsewhere.
+
+A refusal is recorded in place of a result, and later runs raise it again. If it ends the task, a further line withdraws
+it, so that a retry makes the call. A call that has raised any other error is tried again by the next run.
 """
 
 from __future__ import annotations
@@ -18,8 +21,8 @@ from collections import defaultdict, deque
 from contextvars import ContextVar
 from dataclasses import astuple, dataclass, field
 from hashlib import sha256
-from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import ref
 
 from celery import Task
 from celery.canvas import Signature
@@ -28,20 +31,23 @@ from kombu.utils.encoding import safe_repr
 
 from outbox_core.base import OutboxBase
 from outbox_core.common.user_code import catchable
+from outbox_core.engine.model.chunks import packed, unpacked
 from outbox_core.errors import DefinitiveError
 from outbox_core.tasks.results import bind_to_tenants, bound_tenants
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.watches import mark_result, watch_of
+from outbox_core.tasks.steps.answer import Answer
 from outbox_core.tasks.steps.arguments import short_hash
+from outbox_core.tasks.steps.errors import decode_error, encode_error
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.engine.workflows.steps import SentRecord, StepKey
     from outbox_core.tasks.sending.block import TaskBlock
     from outbox_core.tasks.steps.outside import Outgoing
 
-_LINES_PER_TEXT = 10_000
+_CHARS_PER_TEXT = 1_000_000
 _HASH_CHARS = 8
 
 _SENDING_METHODS = {"delay", "apply_async", "publish", "signal", "append"}
@@ -56,7 +62,10 @@ _REFUSED = "refused"
 _MOVED = "moved"
 """In place of the hash, to say that a step has taken over a call. The result has that call's hash and the step."""
 _RAISED = "raised"
-"""In place of the result, for a call that has raised. A later run may try it again."""
+"""In place of the result, for a call that has raised.
+
+For a refusal, a second such line has a colon and the error after the hash. A colon alone withdraws that refusal.
+"""
 
 _last_step: ContextVar[tuple[object, str]] = ContextVar("outbox_last_step", default=(None, ""))
 """A token of the run, and the label of the step that the current branch has last passed."""
@@ -74,24 +83,30 @@ _ASIDE = _Place("aside", in_handler=False, what="any")
 """The place of a call by `before_start`, or by a thread that lacks the run's context. It is no part of the path."""
 
 
+class _Refusal(NamedTuple):
+    """The record of a refused call. `text` is the packed JSON of the error, and of the result that a batch returned."""
+
+    place: _Place
+    digest: str
+    text: str
+
+
 @dataclass
 class _Section:
     """The calls that a run has made between two steps."""
 
     lines: io.StringIO = field(default_factory=io.StringIO)
-    buffered: deque[tuple[TaskBlock, _Place, str, object]] = field(default_factory=deque)
-    """The calls that a batch may not have stored yet, each with its hash and its result."""
+    buffered: deque[tuple[TaskBlock | Answer, _Place, str, object]] = field(default_factory=deque)
+    """The calls whose batch or `ask` may not have ended yet, each with its hash and its result."""
     has_assumed: bool = False
     """Whether a call was skipped on the assumption that an earlier release has made it."""
 
     def add(self, place: _Place, digest: str, result: str = "null") -> None:
         self.lines.write(f"{place.after} {place.in_handler:d} {place.what} {digest} {result}\n")
 
-    def add_stored(self) -> None:
-        """Add the lines of the buffered calls that are stored by now. A merged call has its final id only then."""
-        while self.buffered and self.buffered[0][0].is_stored:
-            _block, place, digest, result = self.buffered.popleft()
-            self.add(place, digest, _as_json(result))
+
+def _has_ended(pending: TaskBlock | Answer) -> bool:
+    return pending.has_ended if isinstance(pending, Answer) else pending.is_stored or pending.refusal is not None
 
 
 def digest_of(call: Outgoing[Any]) -> str:
@@ -120,6 +135,8 @@ def _as_json(result: Any) -> str:
     if isinstance(result, ResultBase):
         duplicate = watch_of(result).error or getattr(result, "duplicate", None)
         result = [result.as_tuple(), bound_tenants(result), duplicate]
+    elif isinstance(result, Answer):
+        result = result.as_record()
     return json.dumps(result, default=astuple, separators=(",", ":"))
 
 
@@ -137,7 +154,8 @@ def restored_result(app: Any, recorded: Any) -> Any:
 class SentCalls:
     """The records of earlier runs that this run has not matched yet, and the calls that it has made. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, app: Any) -> None:
+        self._app = app
         self._lock = threading.Lock()
         self._token = object()
         self.has_records = False
@@ -145,12 +163,14 @@ class SentCalls:
         """The new steps into which a release may have moved a recorded call."""
         self._sending_steps: set[StepKey] = set()
         """The steps whose function only makes a call, as `mail.delay` does."""
-        self._unmatched: dict[_Place, dict[str, deque[str]]] = {}
+        self._unmatched: dict[_Place, dict[str, deque[str | _Refusal]]] = {}
         """The results of the recorded calls, by their place and hash."""
-        self._aside: dict[str, deque[str]] = {}
+        self._aside: dict[str, deque[str | _Refusal]] = {}
         self._positions: dict[_Place, int] = {}
         """The position of the step that has followed each place."""
         self._raised: set[tuple[_Place, str]] = set()
+        self._refusals: list[tuple[ref[Exception], _Section | None, _Place, str]] = []
+        """The refusals that this run has raised, with their places and hashes. One from a record has no section."""
         self._moved: dict[str, set[tuple[_Place, str]]] = defaultdict(set)
         """For the label of each step that has taken over calls, the places and hashes of their records."""
         self.was_refused = False
@@ -173,32 +193,39 @@ class SentCalls:
         if not texts.keys() >= set(ids):
             raise DefinitiveError("the record of the calls outside steps is missing from the collection `chunks`")
         self.has_records = True
-        unmatched: dict[_Place, dict[str, deque[str]]] = defaultdict(lambda: defaultdict(deque))
+        unmatched: dict[_Place, dict[str, deque[str | _Refusal]]] = defaultdict(lambda: defaultdict(deque))
         for _number, record in sorted(records.items()):
             for line in (record.text or texts[record.chunk_id]).splitlines():
                 after, in_handler, what, digest, result = line.split(" ", 4)
                 place = _Place(after, in_handler == "1", what)
+                digest, is_refusal, error = digest.partition(":")
                 if digest == _REFUSED:
                     self.was_refused = True
                     self._new_item = json.loads(result) if sum(map(len, unmatched.get(place, {}).values())) > 1 else ""
                 elif digest == _MOVED:
                     own_digest, label = json.loads(result)
                     self._moved[label].add((place, own_digest))
-                elif result == _RAISED:
+                elif is_refusal and not error:
+                    results = unmatched[place][digest]
+                    for refusal in [one for one in results if isinstance(one, _Refusal)][-1:]:
+                        results.remove(refusal)
+                elif result == _RAISED and not error:
                     self._raised.add((place, digest))
                 else:
-                    unmatched[place][digest].append(result)
+                    unmatched[place][digest].append(_Refusal(place, digest, error) if error else result)
                     self._positions[place] = record.position
         self._aside = unmatched.pop(_ASIDE, {})
-        self._unmatched = dict(unmatched)
+        for place, by_hash in unmatched.items():
+            if remaining := {digest: results for digest, results in by_hash.items() if results}:
+                self._unmatched[place] = remaining
 
     def _place(self, what: str) -> _Place:
         token, label = _last_step.get()
         after = short_hash(label if token is self._token else "", _HASH_CHARS)
         return _Place(after, sys.exception() is not None, short_hash(what, _HASH_CHARS))
 
-    def take(self, what: str, digest: str, *, elsewhere_after: float) -> str | None:
-        """Return the JSON of a recorded call's result, or None if this call has no record.
+    def take(self, what: str, digest: str, *, elsewhere_after: float) -> str | _Refusal | None:
+        """Return a call's record for `restore`, or None if it has none.
 
         A release can add or remove the preceding step, so the record may be of another place, if the position of the
         step that followed it is above `elsewhere_after`.
@@ -210,7 +237,7 @@ class SentCalls:
             others = (one for one, results in self._unmatched.items() if digest in results)
             return self._take(next((one for one in others if self._positions[one] > elsewhere_after), place), digest)
 
-    def take_for_step(self, what: str, digest: str, label: str) -> str | None:
+    def take_for_step(self, what: str, digest: str, label: str) -> str | _Refusal | None:
         """Like `take`, for a call that a release has moved into a step. After a refusal, its arguments may differ."""
         place = self._place(what)
         with self._lock:
@@ -226,7 +253,7 @@ class SentCalls:
                 self._followed.append((self._positions[place], section))
         return result
 
-    def _take(self, place: _Place, digest: str) -> str | None:
+    def _take(self, place: _Place, digest: str) -> str | _Refusal | None:
         results = self._unmatched.get(place, {})
         if digest not in results:
             return None
@@ -236,6 +263,20 @@ class SentCalls:
         if not results:
             del self._unmatched[place]
         return result
+
+    def restore(self, call: Outgoing[Any], recorded: str | _Refusal) -> Any:
+        """Return a recorded call's result, or raise its refusal. A batch's refusal is raised when the batch ends."""
+        if isinstance(recorded, str):
+            return call.restore(json.loads(recorded))
+        encoded, result = json.loads(unpacked(recorded.text))
+        block = current_batch.get() if result else None
+        error = (block and block.recorded_refusal) or decode_error(self._app, "json", encoded)
+        with self._lock:
+            self._refusals.append((ref(error), None, recorded.place, recorded.digest))
+        if block is None:
+            raise error
+        block.recorded_refusal = error
+        return call.restore(json.loads(result))
 
     def has_raised(self, what: str, digest: str) -> bool:
         """Return whether an earlier run has tried this call, and got an error."""
@@ -290,7 +331,7 @@ class SentCalls:
         with self._lock:
             recorded = results.popleft() if (results := self._aside.get(digest)) else None
         if recorded:
-            return call.restore(json.loads(recorded))
+            return self.restore(call, recorded)
         return call.send() if is_behind else self.make(call, digest, _ASIDE)
 
     def make(self, call: Outgoing[Any], digest: str, place: _Place | None = None) -> Any:
@@ -298,21 +339,55 @@ class SentCalls:
         place = place or self._place(call.what)
         try:
             result = call.send()
-        except BaseException:
+        except BaseException as error:
             with self._lock:
-                self._open_section().add(place, digest, _RAISED)
+                section = self._open_section()
+                if isinstance(error, DefinitiveError):
+                    self._add_refusal(section, place, digest, error)
+                else:
+                    section.add(place, digest, _RAISED)
             raise
         is_in_transaction = call.is_in_transaction()
         with self._lock:
             section = self._open_section()
             if is_in_transaction:
                 section.add(place, _IN_TRANSACTION)
-            elif block := current_batch.get():
-                section.buffered.append((block, place, digest, result))
-                section.add_stored()
+            elif pending := (result if isinstance(result, Answer) else current_batch.get()):
+                section.buffered.append((pending, place, digest, result))
+                self._add_ended(section)
             else:
                 section.add(place, digest, _as_json(result))
         return result
+
+    def _add_ended(self, section: _Section) -> None:
+        """Add the lines of the buffered calls that have ended by now. A merged call has its final id only then."""
+        while section.buffered and _has_ended(section.buffered[0][0]):
+            pending, place, digest, result = section.buffered.popleft()
+            if pending.refusal is None:
+                section.add(place, digest, _as_json(result))
+            else:
+                self._add_refusal(
+                    section, place, digest, pending.refusal, "" if pending is result else _as_json(result)
+                )
+
+    def _add_refusal(self, section: _Section, place: _Place, digest: str, error: Exception, result: str = "") -> None:
+        text = packed(json.dumps([encode_error(self._app, "json", error), result]))
+        section.add(place, digest, _RAISED)
+        section.add(place, f"{digest}:{text}", _RAISED)
+        self._refusals.append((ref(error), section, place, digest))
+
+    def withdraw_refusals(self, errors: Iterable[BaseException]) -> None:
+        """Let a retry make the calls whose refusals are among the errors with which the run has ended."""
+        withdrawn = _Section()
+        error_ids = set(map(id, errors))
+        with self._lock:
+            for _position, section in self._followed:
+                self._add_ended(section)
+            for error, own_section, place, digest in self._refusals:
+                is_stored = own_section is None or own_section is not self._section
+                if is_stored and id(error()) in error_ids:
+                    withdrawn.add(place, f"{digest}:", _RAISED)
+            self._followed.append((0, withdrawn))
 
     def assume_made(self, call: Outgoing[Any]) -> Any:
         """Skip a call that an earlier release has probably made, and return a stand-in for its result."""
@@ -332,6 +407,7 @@ class SentCalls:
 
     def _open_section(self) -> _Section:
         self._section = self._section or _Section()
+        self._add_ended(self._section)  # Equal calls get their records in the order of the lines.
         return self._section
 
     @property
@@ -365,11 +441,11 @@ class SentCalls:
         with self._lock:
             followed, self._followed = self._followed, []
             for position, section in followed:
-                section.buffered = deque(sorted(section.buffered, key=lambda call: not call[0].is_stored))
-                section.add_stored()
+                section.buffered = deque(sorted(section.buffered, key=lambda call: not _has_ended(call[0])))
+                self._add_ended(section)
                 if section.buffered:
                     self._followed.append((position, _Section(buffered=section.buffered)))
         for position, section in followed:
             section.lines.seek(0)
-            while text := "".join(islice(section.lines, _LINES_PER_TEXT)):
+            while text := "".join(section.lines.readlines(_CHARS_PER_TEXT)):
                 yield position, text

@@ -21,18 +21,21 @@ from outbox_core.errors import (
     AccessDeniedError,
     CallEndedError,
     EffectNotFoundError,
+    TransientError,
     UnreachableError,
 )
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
 from outbox_core.tasks.sending.storing import enqueue_tasks
+from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import (
     SqlSignal,
     encode_calls,
     encode_signal,
     text_of_ordering_key,
     text_of_signals,
+    text_of_unique_key,
     texts_about,
     texts_of_keys,
 )
@@ -44,7 +47,9 @@ from outbox_core.tasks.threads import check_thread_lookup
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
 if TYPE_CHECKING:
-    from outbox_core.engine.model.effect import NewTask
+    from datetime import timedelta
+
+    from outbox_core.engine.model.effect import Effect, NewTask
 
 
 class SignalMethods(OutboxBase):
@@ -185,9 +190,22 @@ class SignalMethods(OutboxBase):
                 advice = "signal it in the same transaction, or later"
                 raise EffectNotFoundError(f"task {sent.task_id} is {unstored.waits}; {advice}")
 
-    def _has_unrelayed_signal(self, task_id: str, *ordering_keys: str) -> bool:
-        """Return whether a signal for a task may wait for the relay. For a role that may not ask, none does."""
-        waits = self._rows_wait([text_of_signals(task_id), *map(text_of_ordering_key, ordering_keys)])
+    def _has_unrelayed_signal(self, effect: Effect, unique_key: str, overdue: timedelta) -> bool:
+        """Return whether a signal for a task may wait for the relay. For a role that may not ask, none does.
+
+        A signal can have the id of a call that the relay has merged into the task. Such a task knows only that it has
+        other ids, so it waits for every row from before its timeout, which was `overdue` ago.
+        """
+        texts = [text_of_signals(effect.task_id)]
+        if unique_key:
+            texts += [text_of_ordering_key(entity_key(unique_key).name), text_of_unique_key(unique_key)]
+        waits = self._rows_wait(texts)
+        if waits is False and unique_key and self._has_sql_calls:
+            try:
+                has_other_ids = followed(self.store.results, effect.effect_id, effect.tenant_id) is not None
+                return has_other_ids and self._sql_calls.has_row_older_than(overdue)
+            except TransientError as error:  # The table may be missing, if the application has never used it.
+                return isinstance(error, UnreachableError)
         if waits is not None:
             return waits
         if isinstance(self._waiting_rows.error, AccessDeniedError):

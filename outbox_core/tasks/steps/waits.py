@@ -94,7 +94,7 @@ def _await_signal(
         return replace(step, until=min(step.until or now, now))
     if step.until is None or step.until > now:
         _suspend(log, step, names, step.until or now + FOREVER)
-    if _may_have_unseen_signal(log):
+    if _may_have_unseen_signal(log, now - step.until):
         _suspend(log, step, names, now + _DELIVERY_CHECK)
     return step
 
@@ -116,12 +116,13 @@ def _begin(log: StepLog | EagerLog, step: StoredStep) -> StoredStep:
     return log.writer.record(step)
 
 
-def _may_have_unseen_signal(log: StepLog) -> bool:
+def _may_have_unseen_signal(log: StepLog, overdue: timedelta) -> bool:
     """Look for a signal that may have been in time, in the order in which one passes through these places."""
     store = log.run.store
     task_id = log.run.effect.task_id
-    of_entity = [entity_key(key).name] if (key := log.run.call.unique_key) else []
-    if log.task.app.outbox._has_unrelayed_signal(task_id, *of_entity):  # noqa: SLF001 - not for applications
+    key = log.run.call.unique_key
+    of_entity = [entity_key(key).name] if key else []
+    if log.task.app.outbox._has_unrelayed_signal(log.run.effect, key, overdue):  # noqa: SLF001 - not for applications
         return True
     if log.writer.patiently(lambda: undelivered_signals(store, task_id, *of_entity)):
         return True

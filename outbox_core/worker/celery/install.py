@@ -23,7 +23,7 @@ from outbox_core.common.background import in_background
 from outbox_core.common.library_errors import explaining_missing_names
 from outbox_core.common.user_code import SuppressErrors, catchable
 from outbox_core.engine.model.hints import NoHints
-from outbox_core.errors import ConfigurationError, OutboxError, StrictModeError, UnreachableError
+from outbox_core.errors import BotOverstayedError, ConfigurationError, OutboxError, StrictModeError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.kinds import all_kinds
 from outbox_core.outbox import Outbox
@@ -326,12 +326,14 @@ class Installation:
 
     def _start(self) -> None:
         from outbox_core.stores.mongo.store import import_all_parts
-        from outbox_core.stores.postgres.internals import cancel_queries_on
+        from outbox_core.stores.postgres.internals import cancel_queries_of_greenlets, cancel_queries_on
         from outbox_core.worker.celery.pool_process import outboxes
 
         import_all_parts()
         all_kinds()  # It imports their code.
         cancel_queries_on(SoftTimeLimitExceeded)
+        cancel_queries_on(BotOverstayedError)
+        cancel_queries_of_greenlets()
         _enable_loggers()
         self.in_worker = True
         self.tasks.has_other_workers = True

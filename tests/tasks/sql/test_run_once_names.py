@@ -3,7 +3,7 @@
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from datetime import UTC, datetime
 from io import StringIO
@@ -60,9 +60,57 @@ def test_an_argument_that_the_function_consumes_is_refused(flows, ledger, connec
 
 
 def test_run_once_repeated_fires(flows, ledger):
-    with pytest.warns(OutboxWarning, match="run-once-repeated"):
-        outcome(flows, lambda _: [ledger.book_once(1) for _ in range(2)])
-    assert ledger.count() == 1
+    def pay(_task):
+        for _ in range(2):
+            with suppress(Exception):
+                ledger.book_once(1)
+
+    result = flows.flow(pay).delay()
+    for _ in range(2):  # The operator's retry finds the first write's receipt both times.
+        flows.work()
+        with pytest.raises(StrictModeError, match=r"task pay: run_once 'book'.*its own name.*run-once-repeated"):
+            flows.result(result)
+        ledger.outbox.find_tasks(result.id).change("retry", by="ops", why="a test")
+    install(flows.app, allow="run-once-repeated:pay")
+    flows.work()
+    assert (flows.result(result), ledger.count()) == (None, 1)
+
+
+def test_an_equal_write_is_refused_in_one_transaction_after_a_crash(flows, ledger, connection):
+    def pay(task):
+        with connection.transaction():
+            for _ in range(task.request.retries + 1):
+                ledger.book_once(1)
+        return task.request.retries or task.retry(countdown=0)
+
+    with pytest.raises(StrictModeError, match="run-once-repeated"):
+        outcome(flows, pay)
+
+
+@pytest.mark.parametrize("is_savepoint", [False, True])
+def test_what_was_rolled_back_can_be_repeated_in_every_run(flows, ledger, connection, is_savepoint):
+    def pay(task):
+        with connection.transaction() if is_savepoint else nullcontext():
+            for rolls_back in (True, True, False):
+                with connection.transaction(force_rollback=rolls_back):
+                    booked = ledger.book_once(1)
+        return booked if task.request.retries == 2 else task.retry(countdown=0)
+
+    assert (outcome(flows, pay), ledger.count()) == (3, 1)
+
+
+def test_the_halves_of_a_failed_batch_skip_their_writes(flows, ledger):
+    def pay(_task, calls):
+        for call in calls:
+            ledger.book_once(call)
+        if any(call.args[0] == "bad" for call in calls):
+            raise SystemExit
+
+    task = flows.flow(pay, batch=Batch(wait=0))
+    with OutboxTest(app=flows.app) as kit:
+        results = [task.delay(item) for item in ("good", "good", "bad")]
+        kit.run_to_the_end()
+        assert ([result.state for result in results], ledger.count()) == (["SUCCESS", "SUCCESS", "FAILURE"], 3)
 
 
 def test_run_once_repeated_passes_in_a_retry(flows, ledger, recwarn):
@@ -95,11 +143,7 @@ def test_a_transaction_can_be_repeated_on_a_new_connection(flows, ledger, server
             getattr(session, end)()
         return booked
 
-    assert outcome(flows, lambda _: [transact(1, "rollback"), transact(2, "commit"), transact(2, "commit")]) == [
-        1,
-        2,
-        2,
-    ]
+    assert outcome(flows, lambda _: [transact(1, "rollback"), transact(2, "commit")]) == [1, 2]
 
 
 def ignore(_task, _step): ...
@@ -172,16 +216,17 @@ def test_threads_share_the_names_of_their_run(flows, ledger):
         outcome(flows, pay)
 
 
-def test_an_async_loop_is_refused(flows, ledger, server):
+@pytest.mark.parametrize("lines", [[1, 2], [1, 1]])
+def test_an_async_loop_is_refused(flows, ledger, server, lines):
     @flows.app.task(shared=False)
     async def pay():
         async with async_sessions.opened("session+asyncpg", server.url) as session:
-            for line in range(2):
+            for line in lines:
                 await ledger.outbox.arun_once("book", asyncio.sleep, 0, line, session=session)
 
     result = pay.delay()
     flows.work()
-    with pytest.raises(InvalidInputError, match=REFUSED):
+    with pytest.raises(InvalidInputError, match="each write its own name"):
         flows.result(result)
 
 
@@ -196,7 +241,7 @@ def test_only_the_refused_call_of_a_batch_fails(flows, ledger):
     with OutboxTest(app=flows.app) as kit:
         results = [task.delay(1, 1), task.delay(1, 2), task.delay(3)]
         kit.run_to_the_end()
-        assert [result.state for result in results] == ["SUCCESS", "FAILURE", "SUCCESS"]
+        assert [result.state for result in results] == ["FAILURE", "FAILURE", "SUCCESS"]
 
 
 def test_a_bot_is_refused_within_a_run_only(app, ledger):
@@ -330,7 +375,7 @@ def test_receipts_are_compatible_with_release_0_5(flows, ledger):
             return booked
         (stored,) = ledger.admin.execute("SELECT result FROM outbox.receipts").fetchone()
         assert json.loads(stored) == 1
-        assert stored.replace(" ", "0").replace("\t", "1").split() == [
+        assert stored.replace(" ", "0").replace("\t", "1").split()[:2] == [
             "111110000000000111101010000011110",
             "01101111010010011100110110111101",
         ]

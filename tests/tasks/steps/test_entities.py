@@ -154,6 +154,20 @@ def test_a_committed_signal_holds_back_a_timeout(timed, kit):
     assert timed.result(result) == "cancel"
 
 
+def test_a_signal_counts_from_its_transaction_although_it_is_delivered_after_the_timeout(timed, kit):
+    def renewal(task):
+        return getattr(task.step.receive("next", "cancel", timeout="1h"), "name", "charged")
+
+    task = timed.flow(renewal, unique_key="ann", unique_until="finished")
+    outbox = timed.app.outbox
+    result = task.delay()
+    timed.work()
+    run_in_transaction(outbox.tenant("default"), outbox.runtime, lambda _: outbox.signal(task.s(), "cancel"))
+    kit.advance("2h")
+    kit.run_to_the_end()
+    assert timed.result(result) == "cancel"
+
+
 def test_operators_do_not_see_the_value_of_a_waiting_signal(carts, cli):
     carts.add_in_transaction("hunter2")
     (waiting,) = carts.outbox.find_tasks(name="outbox.signal_entity")

@@ -110,7 +110,7 @@ def test_equal_calls_in_a_loop_are_each_made_once(service, kit):
 
 
 def test_many_calls_are_recorded_in_chunks_and_a_new_one_is_not_skipped(flows, monkeypatch):
-    monkeypatch.setattr(records, "_LINES_PER_TEXT", 20)
+    monkeypatch.setattr(records, "_CHARS_PER_TEXT", 2_000)
     service = Service(flows)
 
     def code(users, step):
@@ -143,7 +143,7 @@ def test_a_call_that_a_batch_still_holds_is_recorded_only_when_it_is_stored(serv
     assert (service.state, service.done, recorded) == ("succeeded", ["mail"], [False])
 
 
-def test_a_call_that_has_raised_is_tried_again(service, kit):
+def test_a_call_that_was_refused_does_not_hold_the_workflow(service, kit):
     def code(step):
         with suppress(EffectNotFoundError):
             service.outbox.signal("unknown", "hello")
