@@ -371,7 +371,7 @@ class StepLog:
         gate = self.gate
         if (self.retries.is_interrupted or gate.refusal) and not self.sent.has_assumed:
             self.sent.note_followed(self.table.next_position)  # Otherwise each further try would repeat those calls.
-        if gate.stopped is None:
+        if gate.stopped is None and isinstance(error, Exception):
             self.sent.withdraw_refusals(errors_in(error, self.failures.errors))
         with suppress(Suspension):
             self.writer.store_sent()

@@ -6,6 +6,8 @@ import logging
 import signal
 import threading
 import time
+from contextlib import suppress
+from multiprocessing.connection import wait
 from typing import TYPE_CHECKING, Any
 
 from billiard.common import EX_SOFTWARE, TERM_SIGNAL
@@ -25,6 +27,7 @@ CANCEL_GRACE_S = 2.0
 TERMINATE_GRACE_S = 5.0
 """The same for a terminated run. It is longer, because no other worker is about to start the task."""
 
+_LIMIT_GRACE_S = 0.3
 _REPEAT_S = 0.1
 _KILL = getattr(signal, "SIGKILL", signal.SIGTERM)
 _STOP_SIGNALS = frozenset({signal.SIGTERM, TERM_SIGNAL, getattr(signal, "SIGQUIT", signal.SIGTERM)})
@@ -85,6 +88,18 @@ class RunStopper:
                 log_in_background(_logger.warning, text, request.name, request.id)
         if process is not None:
             confirm_sigterm(process.pid)
+
+
+def interrupt_before_kill(process: Any) -> None:
+    """Interrupt a process at its hard time limit, and wait briefly for its exit.
+
+    The pool does that next, but kills the process after 0.1 seconds. psycopg needs as long to notice the signal, so it
+    could not cancel its query.
+    """
+    with suppress(OSError, ValueError):  # It has exited already.
+        process.terminate()
+        confirm_sigterm(process.pid)
+        wait([process.sentinel], _LIMIT_GRACE_S)
 
 
 def has_crashed(request: OutboxRequest) -> bool:

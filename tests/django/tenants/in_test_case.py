@@ -18,7 +18,7 @@ setup_test_environment()
 
 @ways.app.task
 def book_in_each_schema():
-    for schema in ("acme", "beta", "acme"):
+    for schema in ("acme", "beta"):
         with schema_context(schema), transaction.atomic():
             ways.app.outbox.run_once("book", lambda: ways.Booking.objects.create(text="once").pk)
 

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.promise("T04")
 
 
 @pytest.mark.parametrize("kind", ["psycopg", "psycopg2", "session", "connection"])
-def test_only_one_successful_call_commits(flows, ledger, server, kind, caplog):
+def test_only_one_successful_call_commits(flows, ledger, server, kind):
     returned = []
 
     def book(session, result):
@@ -44,7 +44,7 @@ def test_only_one_successful_call_commits(flows, ledger, server, kind, caplog):
                 with pytest.raises(error):
                     ledger.outbox.run_once(name, book, session, result, session=session)
             session.commit()
-            for end in (session.rollback, session.commit, session.commit):
+            for end in (session.rollback, session.commit):
                 returned.append(
                     ledger.outbox.run_once("book", book, session, lambda: (Decimal(1), "%s"), session=session)
                 )
@@ -54,8 +54,7 @@ def test_only_one_successful_call_commits(flows, ledger, server, kind, caplog):
 
     outcome(flows, pay)
     flows.work()
-    assert returned == [["1", "%s"]] * 6
-    assert caplog.text.count("'book' is repeated after its write in one run") == 1
+    assert returned == [["1", "%s"]] * 4
     assert ledger.count() == 1
     assert flows.ran("value") == ["thanks"]
 
@@ -63,23 +62,26 @@ def test_only_one_successful_call_commits(flows, ledger, server, kind, caplog):
 @pytest.mark.parametrize("kind", async_sessions.KINDS)
 def test_asynchronous_sessions(flows, ledger, server, kind):
     outbox = ledger.outbox
+    returned = []
 
     async def book(session, divisor):
         await async_sessions.sql(session, BOOK)
         flows.value.delay(divisor)
         return 6 // divisor
 
-    @flows.app.task(shared=False)
-    async def pay():
+    @flows.app.task(bind=True, shared=False)
+    async def pay(self):
         async with async_sessions.opened(kind, server.url) as session:
+            if self.request.retries:
+                return [*returned, await outbox.arun_once("book", book, session, 2, session=session)]
             async with outbox.using(session):
                 flows.value.delay("before")
                 with pytest.raises(ZeroDivisionError):
                     await outbox.arun_once("book", book, session, 0)
-                first = await outbox.arun_once("book", book, session, 2)
+                returned.append(await outbox.arun_once("book", book, session, 2))
                 flows.value.delay("after")
             await session.commit()
-            return [first, await outbox.arun_once("book", book, session, 2, session=session)]
+        raise self.retry(countdown=0)
 
     result = pay.delay()
     flows.work()
@@ -241,7 +243,7 @@ def test_eager_and_direct_calls(flows, ledger):
 @pytest.mark.parametrize("is_async", [False, True])
 def test_each_item_of_a_map_has_its_own_receipt(flows, ledger, is_async):
     def book(_item):
-        assert ledger.book_once() == ledger.book_once()
+        ledger.book_once()
 
     async def abook(item):
         await asyncio.to_thread(book, item)

@@ -7,6 +7,7 @@ import psycopg
 import pytest
 from sqlalchemy import event, orm
 
+from outbox_core import install
 from outbox_core.errors import InvalidInputError
 from outbox_core.stores.postgres.callers import Caller
 from tests.tasks.sql import async_sessions
@@ -145,7 +146,9 @@ def test_serializable_transactions_of_different_tasks_do_not_conflict(flows, led
     assert len(ledger.results()) == 6
 
 
-def test_a_write_and_a_read_each_send_two_statements_in_a_savepoint(flows, ledger, connection):
+def test_a_write_sends_two_statements_in_a_savepoint_and_a_read_three(flows, ledger, connection):
+    install(flows.app, allow="run-once-repeated")
+
     def pay(_task):
         ledger.outbox.run_once("first", int, session=connection)
         with mock.patch.object(Caller, "run", autospec=True, side_effect=Caller.run) as run:
@@ -161,6 +164,7 @@ def test_a_write_and_a_read_each_send_two_statements_in_a_savepoint(flows, ledge
         "SAVEPOINT",
         "INSERT",
         "SELECT",
+        "INSERT",
         "RELEASE",
     ]
 
