@@ -13,7 +13,7 @@ from celery import chord
 from django.db.backends.sqlite3.base import DatabaseWrapper
 from sqlalchemy import text
 
-from outbox_core import Batch
+from outbox_core import Batch, install
 from outbox_core.common.ids import task_key
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.errors import AccessDeniedError, ConfigurationError, ContentionError, InvalidInputError, RetryLater
@@ -95,6 +95,7 @@ def test_asynchronous_sessions(flows, ledger, server, kind):
 @pytest.mark.parametrize("end", ["commit", "close"])
 def test_an_overlapping_run_waits_for_the_first(flows, ledger, server, level, end):
     ledger.connection.isolation_level = psycopg.IsolationLevel[level]
+    install(flows.app, allow="run-once-repeated")  # A thread of the same run stands in for the other run.
 
     def book_once(session):
         return ledger.outbox.run_once("book", lambda: session.execute(BOOK).fetchone()[0], session=session)
