@@ -40,6 +40,8 @@ def hooks_of(session):
 
 @pytest.mark.parametrize(("end", "hooks"), [("commit", ["before_commit", "after_commit"]), ("rollback", [])])
 def test_commit_hooks_run_only_for_the_commit(flows, ledger, server, end, hooks):
+    install(flows.app, allow="run-once-repeated")
+
     def pay(_task):
         with closing(connect("session", server.url)) as session:
             seen = hooks_of(session)
@@ -57,6 +59,8 @@ def test_commit_hooks_run_only_for_the_commit(flows, ledger, server, end, hooks)
 
 @pytest.mark.parametrize("kind", ["session+psycopg", "session+asyncpg"])
 def test_commit_hooks_of_an_asynchronous_session(flows, ledger, server, kind):
+    install(flows.app, allow="run-once-repeated")
+
     @flows.app.task(shared=False)
     async def pay():
         async with async_sessions.opened(kind, server.url) as session:
@@ -96,6 +100,8 @@ def test_the_objects_of_a_failed_function_are_undone(flows, ledger, server):
 
 
 def test_a_saved_object_is_known_by_its_key(flows, ledger, server):
+    install(flows.app, allow="run-once-repeated")
+
     def double(booking):
         booking.amount *= 2
 
