@@ -15,7 +15,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from jobs import broken, counting, echo, note, seen
 from orders.models import Order
 
-from outbox_core import DurableTask, InvalidInputError, OutboxWarning
+from outbox_core import DurableTask, InvalidInputError, OutboxWarning, install
 from outbox_core.testing import OutboxTest
 
 FRAMEWORK = jobs.task.__module__.removesuffix(".base")
@@ -324,6 +324,7 @@ class RunOnce(TransactionTestCase):
                 seen.append("refused")
 
         seen.clear()
+        install(app, allow=f"run-once-repeated:{self.id()}")
         with pytest.raises(InvalidInputError, match="its own name"):
             self.outcome(pay)
         assert seen == ["refused"] * 3
