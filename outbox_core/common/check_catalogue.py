@@ -293,9 +293,9 @@ class Check(Enum):
     )
     RUN_ONCE_REPEATED = (
         "run-once-repeated",
-        Response.REPORTED,
-        "The second call has the same name and arguments, so its function is skipped.",
-        "Give each write its own name. If the call only repeats a transaction, allow this check.",
+        Response.TASK_FAILS,
+        "The second write has the first one's name, so it would be skipped.",
+        "Give each write its own name. If it only repeats a committed transaction, allow this check.",
     )
     STEP_NOT_REACHED = (
         "step-not-reached",

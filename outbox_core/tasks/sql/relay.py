@@ -47,6 +47,7 @@ from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.sql.skipped import RowKeys, SkippedRows, keys_of
 from outbox_core.tasks.steps.delivering import send_signal
+from outbox_core.tasks.steps.entities import with_time_sent
 from outbox_core.tasks.undo.failed import revoke_failed
 
 if TYPE_CHECKING:
@@ -258,7 +259,7 @@ def _contents(store: Store, rows: Sequence[SqlRow]) -> Iterator[Content]:
     """Store the chunks that rows carry, and yield the rest.
 
     Each call gets its time on MongoDB's clock, because only a later revocation applies to it. So does each
-    event, because of `is_for_predecessor`. The time errs early.
+    event, because of `is_for_predecessor`, and each signal, because of timeouts. The time errs early.
     """
     now = store.maintenance.estimated_now()
     local = time.monotonic()
@@ -267,6 +268,8 @@ def _contents(store: Store, rows: Sequence[SqlRow]) -> Iterator[Content]:
         called_at = now - row.age - timedelta(seconds=0 if row.read_at is None else local - row.read_at)
         if isinstance(content, TenantEvent):
             content = replace(content, event=replace(content.event, published_at=called_at))
+        elif isinstance(content, SqlSignal):
+            content = replace(content, signal=replace(content.signal, at=called_at))
         if not isinstance(content, list):
             yield content
             continue
@@ -277,7 +280,7 @@ def _contents(store: Store, rows: Sequence[SqlRow]) -> Iterator[Content]:
             if call.bot_id == STORE_CHUNK:
                 store.tenant(call.tenant_id).effects.store_chunks([carried_chunk(call)])
         if calls := [replace(call, called_at=called_at) for call in content if call.bot_id != STORE_CHUNK]:
-            yield calls
+            yield list(map(with_time_sent, calls))
 
 
 def _held_row(store: Store, call: NewTask) -> str | None:
@@ -358,9 +361,8 @@ def _write(
             added += [(call, stored.merged.get(call.task_id, call.task_id)) for call in new]
             calls = []
         if content is not None:
-            signal = replace(content.signal, at=store.maintenance.estimated_now() - content.age)
             with acting_for(content.own_tenant):
-                send_signal(store, runtime, content.tenant_id, content.task_id, signal, opened, is_late=True)
+                send_signal(store, runtime, content.tenant_id, content.task_id, content.signal, opened, is_late=True)
     return added
 
 

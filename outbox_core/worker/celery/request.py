@@ -37,9 +37,9 @@ from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.cancelled import reason_for_stop
 from outbox_core.tasks.serialization import without_object_ids
 from outbox_core.worker.celery.internals.pool import RequestHooks, accepting_process, set_time_limits
-from outbox_core.worker.celery.pool_process import Reply, confirm_sigterm, run_call, run_job
+from outbox_core.worker.celery.pool_process import Reply, run_call, run_job
 from outbox_core.worker.celery.step_writes import BUSY_PROCESSES, step_writes
-from outbox_core.worker.celery.stopping import CANCEL_GRACE_S, TERMINATE_GRACE_S, has_crashed
+from outbox_core.worker.celery.stopping import CANCEL_GRACE_S, TERMINATE_GRACE_S, has_crashed, interrupt_before_kill
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -187,9 +187,9 @@ class OutboxRequest(RequestHooks):
 
     def _timed_out(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - the pool's signature
         if not soft:
-            if self.process is not None:  # The pool sends SIGTERM next, and then SIGKILL.
-                confirm_sigterm(self.process.pid)
             self.end(None, TimeLimitExceeded(timeout))
+            if self.process is not None:
+                interrupt_before_kill(self.process)
         self.on_timeout(soft, timeout)
 
     def is_overdue(self) -> bool:

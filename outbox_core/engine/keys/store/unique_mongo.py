@@ -375,11 +375,15 @@ def launch_results(tasks: Sequence[NewTask], merged: Mapping[str, str]) -> list[
 
 
 def _receipts(tasks: Sequence[NewTask], merged: Mapping[str, str], now: datetime) -> list[Document]:
-    return [
-        receipt_document(call, merged[call.task_id], now, RUN_TTL)
-        for call in tasks
-        if (call.relayed or call.matched_at) and merged.get(call.task_id, call.task_id) != call.task_id
-    ]
+    """Return the calls' receipts. One under a task's own effect id tells that task that signals may use other ids."""
+    receipts = []
+    for call in tasks:
+        task_id = merged.get(call.task_id, call.task_id)
+        if (call.relayed or call.matched_at) and task_id != call.task_id:
+            receipts.append(receipt_document(call, task_id, now, RUN_TTL))
+            if call.relayed and unique_of(call).until_finished:
+                receipts.append({**receipts[-1], "_id": receipt_key(task_key(call.tenant_id, task_id))})
+    return list({receipt["_id"]: receipt for receipt in receipts}.values())
 
 
 def receipt_document(call: NewTask, task_id: str, now: datetime, keep: timedelta) -> Document:
