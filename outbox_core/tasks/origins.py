@@ -25,6 +25,8 @@ class Origin(NamedTuple):
 
     run: object = None
     """The key of its run, if it had one."""
+    task_name: str = ""
+    """The name of that run's task."""
     is_job: bool = False
     is_of_step: bool = False
     """Whether it was inside a step. What a step starts is the step's work."""
@@ -88,5 +90,5 @@ def new_origin(*, is_job: bool) -> Origin:
     """Return the origin of what the current code starts."""
     own = current_origin()
     if tenant := current_tenant.get(""):
-        return Origin(own.run, is_job, own.is_of_step, tenant, inherited_tags(), NamedRuns.ended)
+        return own._replace(is_job=is_job, tenant=tenant, tags=inherited_tags(), named_runs=NamedRuns.ended)
     return own._replace(is_job=is_job)

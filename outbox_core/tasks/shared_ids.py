@@ -14,12 +14,14 @@ from weakref import WeakValueDictionary
 
 from celery import states
 
+from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import ID_PATTERN, RANDOM_UUID
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import forget_read_states
+from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
     from celery.backends.base import Backend
@@ -59,6 +61,12 @@ class TenantGuard(Backend):
         """Read a result's id on behalf of its tenant, and forget the states that were read for another."""
         self._bound_results[str(result.id)] = result
         forget_read_states(self, result.id)
+
+    def get_task_meta(self, task_id: str, *args: Any, **options: Any) -> Any:
+        """Return a task's state, unless the caller is a thread whose tenant is unknown."""
+        bound = getattr(self._bound_results.get(str(task_id)), "outbox_tenant", None)
+        check_thread_lookup(checks_of(self.app), str(task_id), bound)
+        return super().get_task_meta(task_id, *args, **options)
 
     def meta_from_decoded(self, meta: Any) -> Any:
         """Withhold the state of a call from a reader who may mean another tenant's call of that id.

@@ -33,7 +33,7 @@ def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
     key = object()
     active_runs[key] = (task, copy_context())
     try:
-        with assigned(origin, Origin(key)):
+        with assigned(origin, Origin(key, task.name)):
             return body()
     finally:
         NamedRuns.ended += current_tenant.get() != DEFAULT_TENANT
@@ -43,8 +43,8 @@ def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
 def check_thread_tenant(checks: Checks, name: str, what: str) -> None:
     """Refuse to use the default tenant in a thread or greenlet that may be working for a named one.
 
-    Call this only if the caller has named no tenant. The run that has started the thread fails too, because nothing
-    else would tell it about an error in that thread.
+    Call this only if the caller has named no tenant. Without `name`, the check's subject is the thread's task.
+    The run that has started the thread fails too, because nothing else would tell it about an error in that thread.
     """
     if current_tenant.get(""):
         return
@@ -52,8 +52,10 @@ def check_thread_tenant(checks: Checks, name: str, what: str) -> None:
     run = active_runs.get(own.run)
     if own.tenant is None or (own.tenant == DEFAULT_TENANT and (run or not _has_met_named_run(own))):
         return
+    starter = f"task {own.task_name}" if own.task_name else "the running task"
+    detail = f"{what} in a thread that lacks the tenant of {starter}"
     try:
-        checks.fail(Check.TENANT_NOT_INHERITED, name, f"{what} in a thread that lacks the tenant of its task")
+        checks.fail(Check.TENANT_NOT_INHERITED, name or own.task_name, detail)
     except StrictModeError as error:
         if run:
             run[1].copy().run(checks.fail_run, error)

@@ -5,11 +5,12 @@ from contextlib import closing
 import pytest
 from celery import Celery, group
 
-from outbox_core import InvalidInputError, install
+from outbox_core import InvalidInputError, StrictModeError, install
 from outbox_core.engine.run.running import acting_for
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.internals import using_backend
 from outbox_core.testing import OutboxTest
+from tests.tasks.thread_ways import in_thread
 
 pytestmark = pytest.mark.long_variants
 
@@ -57,6 +58,15 @@ def test_the_result_is_withheld_before_the_second_call_is_stored(shop):
     later = (payroll.si() | payroll.si().set(task_id="january")).apply_async(tenant="globex")
     with refused():
         later.get(timeout=1)
+
+
+@pytest.mark.long
+def test_a_thread_of_another_tenants_task_does_not_read_the_result(shop):
+    payroll, test = shop
+    payroll.apply_async(task_id="january", tenant="acme")
+    test.run_for("1m")
+    with acting_for("globex"), pytest.raises(StrictModeError, match="tenant-not-inherited"):
+        in_thread(lambda: payroll.AsyncResult("january").get(timeout=1))
 
 
 @pytest.mark.long

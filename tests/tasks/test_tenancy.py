@@ -149,6 +149,7 @@ with installed_app() as _app, Ways() as _ways:
 EVERY_WAY = [*PASSING, *LOSING, *CALLS]
 
 
+@pytest.mark.promise("T37")
 @pytest.mark.long_variants
 @pytest.mark.parametrize("first", EVERY_WAY)
 @settings(max_examples=2)

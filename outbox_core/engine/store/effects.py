@@ -108,6 +108,8 @@ class MongoEffectStore(
             claimed += inserted.claimed
         if duplicates and (parts := self._parts_of_duplicates(tasks, duplicates)):
             self.enqueue(parts, transaction)
+        # A unique call that is repeated finds itself as the task to be merged into.
+        duplicates.update(call_id for call_id, task_id in merging.merged.items() if call_id == task_id)
         return Enqueued(now, frozenset(duplicates), merging.merged, claimed, merging.expected)
 
     def _insert_tasks(

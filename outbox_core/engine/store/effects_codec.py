@@ -129,22 +129,7 @@ def decode_effect(document: dict[str, Any]) -> Effect:
         call = StoredCall(
             message, retries, revoked, members, workflow, place, debounce_key, continues, origin, None, in_transaction
         )
-        if "unique_key" in document:
-            call = replace(call, unique_key=StoredEffect(document).unique_key, awaits_key=AWAITS_KEY in document)
-        if NAMED in document:
-            stored = StoredEffect(document)
-            call = replace(call, is_named=True, lacks_keys=stored.lacks_keys, held_keys=stored.named.held_keys)
-        if fields["ordering_key"]:
-            stored = StoredEffect(document)
-            call = replace(call, position=stored.position, awaits_relay=stored.awaits_relay)
-        if LASTING_PERMIT in document:
-            call = replace(call, lasting_permit=read_lasting_permit(document))
-        if isinstance(document.get(DEADLINE_AT), datetime):
-            call = replace(call, deadline_at=document[DEADLINE_AT])
-        if document.get(OVERDUE) is True:
-            call = replace(call, is_overdue=True)
-        if (place is not None or DEADLINE_MS in document) and StoredEffect(document).has_followers:
-            call = replace(call, has_followers=True)
+        call = _with_rare_fields(call, document)
 
     fields["call"] = call
     fields["owner"] = owner
@@ -157,6 +142,27 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     fields["runs_alone"] = fields["runs_alone"] is True
     fields["may_have_output"] = not document.keys().isdisjoint(("has_output", "interrupted", "terminated_claim"))
     return Effect(**fields, charges=read_charges(document), holds_lock=holds_lock(document))
+
+
+def _with_rare_fields(call: StoredCall, document: dict[str, Any]) -> StoredCall:
+    """Return a call with the fields of the features that it uses."""
+    if "unique_key" in document:
+        call = replace(call, unique_key=StoredEffect(document).unique_key, awaits_key=AWAITS_KEY in document)
+    if NAMED in document:
+        stored = StoredEffect(document)
+        call = replace(call, is_named=True, lacks_keys=stored.lacks_keys, held_keys=stored.named.held_keys)
+    if document.get("ordering_key"):
+        stored = StoredEffect(document)
+        call = replace(call, position=stored.position, awaits_relay=stored.awaits_relay)
+    if LASTING_PERMIT in document:
+        call = replace(call, lasting_permit=read_lasting_permit(document))
+    if isinstance(document.get(DEADLINE_AT), datetime):
+        call = replace(call, deadline_at=document[DEADLINE_AT])
+    if document.get(OVERDUE) is True:
+        call = replace(call, is_overdue=True)
+    if (call.place is not None or DEADLINE_MS in document) and StoredEffect(document).has_followers:
+        call = replace(call, has_followers=True)
+    return call
 
 
 def decode_as_claimed(effect: StoredEffect) -> Effect:

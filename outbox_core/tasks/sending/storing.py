@@ -162,9 +162,5 @@ def _enqueue_with_retries(
 
 
 def _known_duplicates(stored: Enqueued, tries: int) -> frozenset[str] | None:
-    """Return the ids that were stored already, or None if an earlier try may have stored them.
-
-    The store reports a repeated unique call as merged into itself.
-    """
-    duplicates = stored.duplicates | {call_id for call_id, task_id in stored.merged.items() if call_id == task_id}
-    return None if tries > 1 and duplicates else duplicates
+    """Return the ids that were stored already, or None if an earlier try may have stored them."""
+    return None if tries > 1 and stored.duplicates else stored.duplicates

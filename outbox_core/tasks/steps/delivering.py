@@ -107,10 +107,10 @@ def send_signal(
             _write(tenant, recipient, signal)
             hint_queue(runtime.hints, recipient.tenant_id, recipient.queue)
             return True
-        is_duplicate = enqueue_tasks(store, runtime, [_delivery_to(recipient, signal)], within)
+        duplicates = enqueue_tasks(store, runtime, [_delivery_to(recipient, signal)], within)
         if within is None:
             _keep_inbox_open(store, recipient, signal)
-        if is_duplicate and (first := _accepted(tenant, recipient, signal, within)):
+        if duplicates and (first := _accepted(tenant, recipient, signal, within)):
             return check_duplicate(*first)
         return None  # Another signal with its id may still be delivered before it.
 
