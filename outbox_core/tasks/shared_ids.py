@@ -65,7 +65,7 @@ class TenantGuard(Backend):
     def get_task_meta(self, task_id: str, *args: Any, **options: Any) -> Any:
         """Return a task's state, unless the caller is a thread whose tenant is unknown."""
         bound = getattr(self._bound_results.get(str(task_id)), "outbox_tenant", None)
-        check_thread_lookup(checks_of(self.app), str(task_id), bound)
+        check_thread_lookup(checks_of(self.app), task_id, bound)
         return super().get_task_meta(task_id, *args, **options)
 
     def meta_from_decoded(self, meta: Any) -> Any:

@@ -67,9 +67,9 @@ def _has_met_named_run(own: Origin) -> bool:
     return bool(tenants - {DEFAULT_TENANT}) or NamedRuns.ended != own.named_runs
 
 
-def check_thread_lookup(checks: Checks, task_id: str, tenant: object) -> None:
+def check_thread_lookup(checks: Checks, task_id: object, tenant: object) -> None:
     """Like `check_thread_tenant`, before a call is found by its id. A random id has one call, whatever its tenant."""
-    if tenant is None and not RANDOM_UUID.fullmatch(task_id):
+    if tenant is None and not RANDOM_UUID.fullmatch(str(task_id)):
         check_thread_tenant(checks, "", "A call is named by a chosen id")
 
 
