@@ -59,21 +59,18 @@ def current_origin() -> Origin:
     A thread without a known origin may work for any run beside it, unless it is the main thread or a daemon, such as
     one that sends a heartbeat.
     """
-    found = _known_origin()
+    thread = current_thread()
+    found: Origin | None = origin.get(None) or getattr(thread, "outbox_origin", None)
     if found is None:
-        thread = current_thread()
         is_applications = thread.daemon or thread is main_thread()
         found = NOBODY if is_applications else Origin(tenant=DEFAULT_TENANT, named_runs=NamedRuns.ended)
     return found._replace(is_of_step=True) if current_step.get() else found
 
 
-def _known_origin() -> Origin | None:
-    return origin.get(None) or getattr(current_thread(), "outbox_origin", None)
-
-
 def works_for_tenant() -> bool:
     """Return whether the current code, or that which has started it, is known to work for a tenant."""
-    return bool(current_tenant.get("") or (_known_origin() or NOBODY).tenant)
+    known: Origin = origin.get(None) or getattr(current_thread(), "outbox_origin", NOBODY)
+    return bool(current_tenant.get("") or known.tenant)
 
 
 def inherited_tags() -> Mapping[str, str]:

@@ -68,6 +68,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/running/handler.py",
     "outbox_core/tasks/running/named.py",
     "outbox_core/tasks/running/run_steps.py",
+    "outbox_core/tasks/running/turns.py",  # A key function is user code.
     "outbox_core/tasks/sending/same_arguments.py",
     "outbox_core/tasks/running/lifespan.py",
     "outbox_core/tasks/running/logs.py",
@@ -82,6 +83,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/steps/outcomes.py",
     "outbox_core/tasks/steps/sent.py",  # An argument's `__repr__` is user code.
     "outbox_core/tasks/undo/calling.py",
+    "outbox_core/telemetry/logs.py",  # So is the `__str__` of a log record's argument.
     "outbox_core/telemetry/otel.py",
     "outbox_core/webhook/secrets.py",
     "outbox_core/worker/celery/beat.py",

@@ -267,8 +267,8 @@ EXAMPLES = {
         "MongoDB",
     ),
     "duplicate-differs": example("""
-        mail.apply_async([17], task_id="receipt")
-        mail.apply_async([18], task_id="receipt")
+        outbox.publish("order.placed", {"total": 5}, event_id="order-17")
+        outbox.publish("order.placed", {"total": 9}, event_id="order-17")
     """),
     "entry-fired-twice": commands("""
         celery -A shop worker  # This code has install(app, periodic=True).

@@ -240,7 +240,8 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         document["default_queue"] = task.default_queue
     if task.deadline:
         document |= task.deadline.fields(now)
-    document |= order_fields(task, now, position)
+    if task.named or task.key or task.unique:
+        document |= order_fields(task, now, position)
     if task.key:
         document |= task.key.fields(position, task.rank)
     if task.unique:

@@ -249,7 +249,7 @@ class Handler:
         request = self.prepare(run)
         if not isinstance(request, dict):
             return request
-        if put_back := give_way(run, self.task.app.outbox):
+        if run.effect.ordering_key and (put_back := give_way(run, self.task.app.outbox)):
             return put_back
         if exchange is not None:
             request.update(exchange.headers)
@@ -261,7 +261,9 @@ class Handler:
             return held
         if run.call.debounce_key and (outcome := self._use_latest_arguments(run, request)):
             return outcome
-        return _load_chord_results(attempt, request) or take_turn(attempt, request) or (attempt, request)
+        if outcome := _load_chord_results(attempt, request):
+            return outcome
+        return (self.task.outbox_unique.is_exclusive and take_turn(attempt, request)) or (attempt, request)
 
     def _report_skipped(self, run: ClaimedTask, request: Mapping[str, Any]) -> None:
         """Report what should have happened when a call was made."""

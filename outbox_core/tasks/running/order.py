@@ -35,9 +35,9 @@ _LONGEST_WAIT = timedelta(seconds=30)
 
 
 def give_way(run: ClaimedTask, outbox: Any) -> Rerouted | None:
-    """End the claim of a call that must not start yet, and return its outcome. Raises TransientError."""
+    """End the claim of an ordered call that must not start yet, and return its outcome. Raises TransientError."""
     key = run.effect.ordering_key
-    if not key or run.exhausted:
+    if run.exhausted:
         return None
     if run.call.awaits_relay:
         return _follow_relay(run, outbox, run.call.awaits_relay)

@@ -45,7 +45,7 @@ from outbox_core.tasks.internals import (
     wrap_result_revoke,
 )
 from outbox_core.tasks.no_broker import has_no_broker
-from outbox_core.tasks.origins import inherited_tags
+from outbox_core.tasks.origins import current_origin, inherited_tags
 from outbox_core.tasks.results import OutboxBackend, bind_to_tenant, noting_results
 from outbox_core.tasks.sending.broker import Broker
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
@@ -297,9 +297,9 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     if attempt:
         args = attempt.prepare_retry(task, args, kwargs, options)
     tenant = options.get("tenant")
-    if tenant is None:
+    if tenant is None and current_origin().tenant:  # Only then can the check fail.
         check_thread_tenant(checks_of(app), task.name, f"task {task.name} is called")
-        tenant = current_tenant.get()
+    tenant = current_tenant.get() if tenant is None else tenant
     needs_reply = _address_reply(app, task.backend, options)
     if task.name == STORE_RESULT:  # An override of `send_task` may have added the application's.
         options.pop("headers", None)

@@ -82,7 +82,8 @@ def _resolve(
     """Complete the results. Returns what must be called after the commit, if any id is only expected."""
     results = resolve_results(tasks, stored.merged, duplicates)
     for task in tasks:
-        note_written(task, is_duplicate=task.task_id in stored.duplicates)
+        if task.result_number:
+            note_written(task, is_duplicate=task.task_id in stored.duplicates)
     if duplicates is None:  # The caller will not compare them, but an earlier try need not have stored them.
         dropped = [task for task in tasks if task.may_exist and task.task_id in stored.duplicates]
         for reused in reused_task_ids(store, runtime.checks, dropped, None, getattr(runtime.tasks, "decode", None)):

@@ -224,6 +224,11 @@ _FAILED = "other|e3|sub"
 _DEAD = "other|#event|other|e9"
 
 
+def _take_others_key(acme: TenantStore, victim: Victim) -> object:
+    (effect, *_) = victim.claim.effects
+    return _in_transaction(acme, lambda opened: acme.effects.take_key(opened, effect, victim.claim.claim_id, "k"))
+
+
 def _dead_after(dead: Callable[..., Sequence[Any]]) -> Sequence[Any]:
     return dead(DeadFilter(), after=LetterPosition(parked_at=EPOCH, key="other|"))
 
@@ -394,6 +399,7 @@ ATTACKS: dict[str, Attack] = {
     "effects.put_back": (lambda acme, v: acme.effects.put_back(v.claim, "other|#task|t", frees_key=True), False),
     "effects.place_relayed": (lambda acme, _: acme.effects.place_relayed("held", "other|#task|t", EPOCH), None),
     "effects.overtaking_call": (lambda acme, _: acme.effects.overtaking_call("other|#task|t", "k"), None),
+    "effects.take_key": (lambda acme, v: _raises(ClaimLostError, lambda: _take_others_key(acme, v)), True),
     "effects.count_in_key": (lambda acme, _: acme.effects.count_in_key("k"), 0),
     "effects.cancel_matches": (
         lambda acme, v: _in_transaction(

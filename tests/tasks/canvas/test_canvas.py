@@ -119,7 +119,8 @@ def test_a_follow_on_with_the_id_of_a_dead_letter_fails_its_canvas_once(shop, fo
     assert type(result.result) is (DefinitiveError if forgotten else OSError)
     assert "bad is down" in str(result.result)
     assert sorted(shop.ran("errback")) == sorted([dead.id, dead.id, outer.id])
-    assert (sorted(shop.ran("value")), shop.unfinished()) == ([1, 3], {"failed": 1})
+    # The three calls with the dead letter's id have other arguments, so they are kept too.
+    assert (sorted(shop.ran("value")), shop.unfinished()) == ([1, 3], {"failed": 4})
 
 
 @pytest.mark.long_variants

@@ -56,7 +56,7 @@ def test_the_last_items_are_read_although_the_call_ends_during_a_round(app, work
 def test_a_round_takes_three_commands_for_any_number_of_streams_and_offsets(app, work, say):
     results = [say.delay(1, 2, 3) for _ in range(30)]
     work()
-    cursors = [api._cursor(result.id, after, None) for result in results for after in range(4)]
+    cursors = [api._cursor(result.app.outbox, result.id, after, None) for result in results for after in range(4)]
     with app.outbox.store.output.reading() as reads:
         batches = read_batches(reads, cursors)
     assert reads.commands == 3
@@ -72,7 +72,7 @@ def test_a_long_stream_is_read_in_bounded_batches(app, work, count, length):
 
     result = flood.delay()
     work()
-    cursor = api._cursor(result.id, 0, None)
+    cursor = api._cursor(result.app.outbox, result.id, 0, None)
     batch = app.outbox.store.output_poller.submit(cursor).result()
     assert not batch.has_ended
     assert batch.pages[-1].end.size < 1_500_000

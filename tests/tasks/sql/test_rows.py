@@ -45,7 +45,7 @@ FULL = replace(
     undo="signature",
     charges=(Charge("#limit:users", Key.of("ann")), Charge("#limit:tokens", cost=2.5)),
 )
-ONLY_IN_MONGODB = {"is_staged", "expected", "calls_seen"}
+ONLY_IN_MONGODB = {"awaits_key", "is_staged", "expected", "calls_seen"}
 NOT_CARRIED = {
     "signal",  # It is given to a call only when that is stored in MongoDB.
     "may_exist",  # Any row may be moved twice.
@@ -60,6 +60,8 @@ NOT_CARRIED = {
     "continues",
     "kept_position",  # Only the call of an undo has this.
     "keeps_key",  # Only a replacement has this.
+    "has_given_id",  # The relay reads the revocations of every call.
+    "error",  # A dropped call is stored where it is found.
     "awaits_relay",  # A row is behind the earlier rows already.
     "merged_calls",  # Calls are merged only in MongoDB.
     "chunks",  # They have rows of their own.

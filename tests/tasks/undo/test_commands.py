@@ -16,7 +16,7 @@ ENDINGS = {
 COMMANDS = {
     "succeeds": {"write": 2},
     "fails": {"write": 2},
-    "is revoked": {"write": 7, "read": 8},
+    "is revoked": {"write": 9, "read": 6},
 }
 """What is sent in the 0.6 simulated seconds after the task's first step has begun, including the revocation."""
 

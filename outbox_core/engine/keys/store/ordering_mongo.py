@@ -241,14 +241,15 @@ class Ordering(EffectCollections):
         self, tasks: Sequence[NewTask], now: datetime, transaction: Transaction | None, *, in_application: bool
     ) -> list[int]:
         """Return each task's position, or 0 if it needs none from a counter."""
+        if not any(task.key for task in tasks):
+            return [0] * len(tasks)
         own = own_positions.get()
         positions = self._allocate(tasks, own.least(now), transaction, in_application=in_application)
-        if any(positions):
-            own.note(max(positions), now)
-            if any(task.named and not task.key for task in tasks):
-                # A call by name may get any of the keys, so all are numbered together. The counters then catch up.
-                positions = [max(position, own.next(now)) for position in positions]
-                own.note(max(self._allocate(tasks, max(positions), transaction, in_application=in_application)), now)
+        own.note(max(positions), now)
+        if any(task.named and not task.key for task in tasks):
+            # A call by name may get any of the keys, so all are numbered together. The counters then catch up.
+            positions = [max(position, own.next(now)) for position in positions]
+            own.note(max(self._allocate(tasks, max(positions), transaction, in_application=in_application)), now)
         return positions
 
     def _allocate(
@@ -260,8 +261,6 @@ class Ordering(EffectCollections):
         of staged calls. The outbox's own transactions are short, and must fail at once if a counter is locked.
         """
         counters = [_Counter(task.tenant_id, task.key.name) if task.key else None for task in tasks]
-        if not any(counters):
-            return [0] * len(tasks)
         counts = Counter(filter(None, counters))
         if transaction is None:
             first = _advance(self._database, counts, least, None)
