@@ -60,7 +60,7 @@ def current_origin() -> Origin:
     one that sends a heartbeat.
     """
     thread = current_thread()
-    found: Origin | None = origin.get(None) or getattr(thread, "outbox_origin", None)
+    found: Origin | None = origin.get(getattr(thread, "outbox_origin", None))
     if found is None:
         is_applications = thread.daemon or thread is main_thread()
         found = NOBODY if is_applications else Origin(tenant=DEFAULT_TENANT, named_runs=NamedRuns.ended)
@@ -69,7 +69,7 @@ def current_origin() -> Origin:
 
 def works_for_tenant() -> bool:
     """Return whether the current code, or that which has started it, is known to work for a tenant."""
-    known: Origin = origin.get(None) or getattr(current_thread(), "outbox_origin", NOBODY)
+    known: Origin = origin.get(getattr(current_thread(), "outbox_origin", NOBODY))
     return bool(current_tenant.get("") or known.tenant)
 
 

@@ -71,29 +71,33 @@ class TenantGuard(Backend):
     def meta_from_decoded(self, meta: Any) -> Any:
         """Withhold the state of a call from a reader who may mean another tenant's call of that id.
 
-        An error is returned as a failure, because a wait also decodes others' results.
+        An error is returned as a failure, because a wait also decodes others' results. Only a named tenant's chosen id
+        costs a read.
         """
         task_id, writer = str(meta.get("task_id")), meta.pop(TENANT, None)
         if isinstance(meta.get("traceback"), str) and (marked := _MARKED.fullmatch(meta["traceback"])):
             meta["traceback"], writer = marked[1] or None, marked[2]
-        if meta["status"] != states.PENDING and not _is_writing.get() and self._is_shared(task_id, writer):
+        reader = current_tenant.get()
+        bound = getattr(self._bound_results.get(task_id), "outbox_tenant", None)
+        is_named = writer or not ({reader, bound} <= {DEFAULT_TENANT, None} or RANDOM_UUID.fullmatch(task_id))
+        if meta["status"] == states.PENDING or _is_writing.get() or not is_named:
+            return super().meta_from_decoded(meta)
+
+        outbox = self.app.outbox
+        calls = outbox.store.results.tasks([task_id], None) if outbox._has_store else []  # noqa: SLF001 - not for applications
+        # The bound result's call may still wait in PostgreSQL, or for its canvas.
+        owners = {writer, bound, *(call.tenant_id for call in calls)} - {None}
+        if len(owners) > 1 or (writer and reader not in {writer, DEFAULT_TENANT}):
             error = InvalidInputError(
                 f"another tenant has a task {task_id}, and the result backend keeps one result for each id; "
                 'put the tenant in the id, or use the result backend "outbox"'
             )
             return {"task_id": task_id, "status": states.FAILURE, "result": error, "traceback": None}
+        is_running_anyway = any(call.is_unfinished and not call.is_revoked for call in calls)
+        if meta["status"] == states.REVOKED and not writer and is_running_anyway:
+            # Celery stores this for an id that was revoked before its call, which may be that of another tenant.
+            return {"task_id": task_id, "status": states.PENDING, "result": None, "traceback": None}
         return super().meta_from_decoded(meta)
-
-    def _is_shared(self, task_id: str, writer: str | None) -> bool:
-        """Return whether a stored result may not be the reader's. Only a named tenant's chosen id costs a read."""
-        reader = current_tenant.get()
-        bound = getattr(self._bound_results.get(task_id), "outbox_tenant", None)
-        if not writer and ({reader, bound} <= {DEFAULT_TENANT, None} or RANDOM_UUID.fullmatch(task_id)):
-            return False
-        owners = {writer, bound}  # The bound result's call may still wait in PostgreSQL, or for its canvas.
-        if self.app.outbox._has_store:  # noqa: SLF001 - it is not for applications
-            owners.update(row.tenant_id for row in self.app.outbox.store.results.tasks([task_id], None))
-        return len(owners - {None}) > 1 or bool(writer and reader not in {writer, DEFAULT_TENANT})
 
 
 def writing_tenant(task_id: object) -> str | None:

@@ -70,6 +70,16 @@ def test_a_thread_of_another_tenants_task_does_not_read_the_result(shop):
 
 
 @pytest.mark.long
+def test_a_call_is_not_reported_as_revoked_because_another_tenant_has_revoked_its_id(shop):
+    payroll, test = shop
+    payroll.backend.mark_as_revoked("january")  # As a worker does when it gets the broadcast.
+    result = payroll.apply_async(task_id="january", tenant="acme")
+    assert result.state == "PENDING"
+    test.run_for("1m")
+    assert result.get(timeout=1) == "the payroll of acme"
+
+
+@pytest.mark.long
 def test_a_failure_keeps_its_traceback(shop):
     payroll, test = shop
     result = payroll.apply_async([0], task_id="january", tenant="acme")
