@@ -7,6 +7,7 @@ ends. A thread or a greenlet may go on to work for other tenants, as one that re
 
 from __future__ import annotations
 
+import sys
 from contextvars import ContextVar
 from threading import current_thread, main_thread
 from typing import TYPE_CHECKING, NamedTuple
@@ -57,12 +58,14 @@ def current_origin() -> Origin:
     """Return what has started the current code.
 
     A thread without a known origin may work for any run beside it, unless it is the main thread or a daemon, such as
-    one that sends a heartbeat.
+    one that sends a heartbeat. So may a bare greenlet, in which gevent calls the links of another.
     """
     thread = current_thread()
     found: Origin | None = origin.get(getattr(thread, "outbox_origin", None))
     if found is None:
-        is_applications = thread.daemon or thread is main_thread()
+        greenlet = sys.modules.get("greenlet")
+        is_callback = greenlet and type(own := greenlet.getcurrent()) is greenlet.greenlet and own.parent is not None
+        is_applications = (thread.daemon or thread is main_thread()) and not is_callback
         found = NOBODY if is_applications else Origin(tenant=DEFAULT_TENANT, named_runs=NamedRuns.ended)
     return found._replace(is_of_step=True) if current_step.get() else found
 

@@ -40,6 +40,7 @@ from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.display import BASE64
 from outbox_core.tasks.internals import KeyValueHooks, is_awaited
 from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
+from outbox_core.tasks.sending.watches import watch_of
 from outbox_core.tasks.serialization import read_fields
 from outbox_core.tasks.sql.merged import read_receipts, receipt_keys
 from outbox_core.tasks.threads import check_thread_lookup
@@ -507,11 +508,18 @@ def task_results(result: Any) -> Iterator[Any]:
 
 
 def noting_results(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a result's `revoke` so that it sets `revoking_results`."""
+    """Wrap a result's `revoke` so that it sets `revoking_results`, and skips a call that was dropped.
+
+    The id of such a call is that of another one.
+    """
 
     @wraps(original)
     def revoke(result: Any, /, *args: Any, **options: Any) -> Any:
-        with assigned(revoking_results, result.results if isinstance(result, ResultSet) else [result]):
+        given = result.results if isinstance(result, ResultSet) else [result]
+        stored = [one for one in given if not watch_of(one).error]
+        if len(stored) < len(given):
+            return ResultSet(stored, app=result.app).revoke(*args, **options) if stored else None
+        with assigned(revoking_results, given):
             return original(result, *args, **options)
 
     return revoke

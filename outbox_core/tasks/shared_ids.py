@@ -87,7 +87,7 @@ class TenantGuard(Backend):
         calls = outbox.store.results.tasks([task_id], None) if outbox._has_store else []  # noqa: SLF001 - not for applications
         # The bound result's call may still wait in PostgreSQL, or for its canvas.
         owners = {writer, bound, *(call.tenant_id for call in calls)} - {None}
-        if len(owners) > 1 or (writer and reader not in {writer, DEFAULT_TENANT}):
+        if len(owners) > 1 or (reader != DEFAULT_TENANT and owners - {reader, DEFAULT_TENANT}):
             error = InvalidInputError(
                 f"another tenant has a task {task_id}, and the result backend keeps one result for each id; "
                 'put the tenant in the id, or use the result backend "outbox"'

@@ -80,6 +80,15 @@ def test_a_call_is_not_reported_as_revoked_because_another_tenant_has_revoked_it
 
 
 @pytest.mark.long
+def test_a_state_that_was_stored_outside_the_run_is_withheld_too(shop):
+    payroll, _test = shop
+    payroll.apply_async(task_id="january", tenant="acme")
+    payroll.update_state("january", "PROGRESS", {"paid": 17})
+    with acting_for("globex"):
+        assert isinstance(payroll.AsyncResult("january").result, InvalidInputError)
+
+
+@pytest.mark.long
 def test_a_failure_keeps_its_traceback(shop):
     payroll, test = shop
     result = payroll.apply_async([0], task_id="january", tenant="acme")

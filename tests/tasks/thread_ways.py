@@ -59,6 +59,14 @@ def _in_gevent_threads(function):
         pool.kill()
 
 
+def _in_link(function):
+    future = Future()
+    gevent.spawn(int).link(lambda _: _settle(future, function))
+    while not future.done():
+        gevent.sleep(0.001)
+    return future.result()
+
+
 def _outcome(function):
     """Return a finished future, so that gevent has no error to print."""
     future = Future()
@@ -138,6 +146,7 @@ class Ways(ExitStack):
             "thread": in_thread,
             "daemon thread": lambda function: in_thread(function, daemon=True),
             "greenlet": lambda function: gevent.spawn(_outcome, function).get().result(),
+            "link of a greenlet": _in_link,
             "consumer that a task starts": consumer(daemon=True),
             "consumer that the application starts": consumer(daemon=False).start(),
         }

@@ -37,7 +37,7 @@ class Turn(Enum):
     BLOCKED = auto()
     """Its claim has ended, and it waits in the key's line."""
     LATER = auto()
-    """It is first in the line, but must try again later, because the task with the key cannot unblock it."""
+    """It must try again later, because the task with the key cannot unblock it, or it has an ordering key."""
     NEVER = auto()
     """The task with the key is waiting for this call."""
 

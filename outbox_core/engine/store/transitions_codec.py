@@ -55,6 +55,7 @@ from outbox_core.engine.workflows.store.paths_codec import (
     sent_before,
 )
 from outbox_core.engine.workflows.store.steps_codec import (
+    MOVES_SIGNALS,
     PAGED,
     PAGED_FIELD,
     failed_steps_fields,
@@ -265,7 +266,9 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
         is_unique = {"$gte": ["$unique_key", "0"]}  # A key is hexadecimal, and UNMERGED sorts before the digits.
         fields["unique_key"] = {"$cond": [is_unique, "$unique_key", "$$REMOVE"]}
         fields["may_have_run"] = {"$cond": [is_unique, True, "$may_have_run"]}
-        fields[AWAITS_KEY] = {"$cond": [is_unique, True, "$$REMOVE"]}  # Another task may have its key by now.
+        # Another task may have its key by now, unless it is an entity, which keeps the key while it is failed.
+        may_lack_key = {"$and": [is_unique, {"$ne": [f"${MOVES_SIGNALS}", True]}]}
+        fields[AWAITS_KEY] = {"$cond": [may_lack_key, True, "$$REMOVE"]}
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
         fields |= {"terminated": "$$REMOVE", OVERDUE: "$$REMOVE", "step_retries": "$$REMOVE"}
         fields |= {"in_transaction": "$$REMOVE", "refusals": "$$REMOVE", "without_undo": "$$REMOVE"}

@@ -15,20 +15,25 @@ from celery.backends.base import DisabledBackend
 from celery.canvas import Signature
 from celery.utils.functional import maybe_list
 
-from outbox_core.common.ids import as_id, require_event_id, task_bot_id
+from outbox_core.common.ids import as_id, require_event_id, task_bot_id, task_key
 from outbox_core.common.system import retry_transient
+from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.tasks.canvas.plans import endings, id_in, options_of
 from outbox_core.tasks.canvas.signatures import chord_mark
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import wrap_replace
 from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.running.stopping import revoke_tasks
 from outbox_core.tasks.sending.postponed import own_queue
 from outbox_core.tasks.sending.routing import is_stored_call
 from outbox_core.tasks.sql.merged import COPY_RESULT, store_alias
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from outbox_core.store import Store
+    from outbox_core.tasks.running.claimed import ClaimedTask
 
 
 @cache
@@ -55,13 +60,24 @@ def _continuing_the_call(original: Callable[..., Any]) -> Callable[..., Any]:
 
         require_event_id(own_id, f"task {last['task']}: task_id")
         if not is_replaying():
-            store = partial(store_alias, app.outbox.store.results, run.effect.tenant_id, own_id, run.effect.task_id)
-            retry_transient(run.runtime.clock, math.inf, store)
+            retry_transient(run.runtime.clock, math.inf, partial(_take_own_id, app.outbox.store, run, own_id))
         del last["options"]["task_id"]
         _copy_result(app.tasks.get(last["task"]) or task, request, own_id)
         return original(task, sig)
 
     return replace
+
+
+def _take_own_id(store: Store, run: ClaimedTask, own_id: str) -> None:
+    """Make an id lead to the running call, and revoke that call if the id has been revoked since it was made.
+
+    A revocation is stored before it follows the alias, so one of the two sees the other.
+    """
+    effect = run.effect
+    store_alias(store.results, effect.tenant_id, own_id, effect.task_id)
+    times = run.store.effects.revocation_times([task_key(effect.tenant_id, own_id)])
+    if any(applies(revoked_at, effect.created_at) for revoked_at in times.values()):
+        revoke_tasks(store, run.runtime, [effect.task_id], effect.tenant_id)
 
 
 def _copy_result(task: Any, request: Any, own_id: str) -> None:

@@ -11,6 +11,7 @@ from outbox_core.engine.run.running import current_tenant, tenants_to_search
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.sending.uncommitted import recent_calls
 from outbox_core.tasks.sending.unwritten import unwritten_tenants
+from outbox_core.tasks.sql.merged import alias_owners
 from outbox_core.tasks.sql.rows import text_of_call
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ class Owners(NamedTuple):
 
     stored: Mapping[str, set[str]]
     known: Mapping[str, set[str]]
-    """Also those whose call a canvas has not reached, or the caller has made and MongoDB does not have yet."""
+    """Also those whose call a canvas has not reached, whose replacement has the id, or that is not in MongoDB yet."""
 
 
 def find_owners(store: Store, rows_wait: Callable[[Sequence[str]], bool | None], task_ids: Sequence[str]) -> Owners:
@@ -55,6 +56,8 @@ def find_owners(store: Store, rows_wait: Callable[[Sequence[str]], bool | None],
         is_any_unknown = not all(known[task_id] for task_id in chosen)
         for task_id, tenant_id in store.unreached.planned(chosen, in_long_chains=is_any_unknown):
             known[task_id].add(tenant_id)
+        for task_id, tenants in alias_owners(store.results, [one for one in chosen if not known[one]]).items():
+            known[task_id].update(tenants)
     return Owners(stored, known)
 
 

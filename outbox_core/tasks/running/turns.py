@@ -28,12 +28,12 @@ _LONGEST_WAIT = timedelta(seconds=30)
 def take_turn(attempt: Attempt, request: dict[str, Any]) -> Outcome | None:
     """Take an exclusive task's unique key, or return the outcome of a call that cannot run. Raises TransientError.
 
-    The worker computes the key, so this also covers calls by name and a chord's body. A call with an ordering key needs
-    no turn, because all the calls with its unique key have that ordering key too.
+    The worker computes the key, so this also covers calls by name and a chord's body. A task that declares an ordering
+    key needs no turn, because that key keeps its calls apart.
     """
     run = attempt.run
     has_key = run.call.unique_key and not run.call.awaits_key
-    if has_key or run.ordering_key or run.exhausted or KEYLESS in run.effect.trace:
+    if has_key or attempt.task.outbox_flow.ordering_key or run.exhausted or KEYLESS in run.effect.trace:
         return None
     try:
         key = run.call.unique_key or _key_of(attempt, request)

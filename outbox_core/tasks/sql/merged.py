@@ -16,7 +16,7 @@ from outbox_core.engine.workflows.places import Place, root_key
 from outbox_core.engine.workflows.steps import plain_message
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.store import ResultStore
@@ -56,8 +56,21 @@ def store_alias(results: ResultStore, tenant_id: str, alias: str, task_id: str) 
     own_key, *shared_keys = receipt_keys([alias], tenant_id)
     results.put(own_key, target, ALIAS_TTL, run=target)  # The tenant's erasure finds it by `run`.
     for key in shared_keys:
-        is_shared = split_key(results.swap(key, target, target, ALIAS_TTL))[0] != tenant_id
-        results.put(key, "" if is_shared else target, ALIAS_TTL, run=target)
+        earlier = results.swap(key, target, target, ALIAS_TTL)
+        tenants = sorted({tenant_id, *_tenants_in(earlier)})
+        results.put(key, join_key(*tenants[:2]) if len(tenants) > 1 else target, ALIAS_TTL, run=target)
+
+
+def alias_owners(results: ResultStore, aliases: Collection[str]) -> dict[str, list[str]]:
+    """Return the tenant of each of these ids that has a receipt, or two of them if it has several."""
+    values = results.values(list(map(receipt_key, aliases)), latest=True) if aliases else {}
+    return {alias: _tenants_in(value.text) for alias in aliases if (value := values.get(receipt_key(alias)))}
+
+
+def _tenants_in(receipt: str) -> list[str]:
+    """A receipt is the key of a task or, for an alias that tenants share, the ids of two of those."""
+    parts = split_key(receipt)
+    return list(parts) if len(parts) == 2 else list(parts[:1])  # noqa: PLR2004 - as the docstring says
 
 
 def read_receipts(

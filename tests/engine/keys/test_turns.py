@@ -98,6 +98,76 @@ def test_an_unmerged_call_waits_for_a_merged_one_and_the_reverse(bank, way):
     assert bank.ran() == "abcd"
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("way", ["given", "inherited"])
+def test_a_call_with_an_unrelated_ordering_key_waits_too(bank, way):
+    bank.sync.delay(1, "a")
+    bank.kit.run_for("1m")
+    if way == "given":
+        bank.sync.apply_async((1, "b"), task_id="b", ordering_key="ann")
+    else:
+        bank.task("change", lambda task: task.replace(bank.sync.si(1, "b")), ordering_key=lambda: "ann").delay()
+    assert bank.ran() == "ab"
+
+
+@pytest.mark.long
+def test_calls_that_are_all_given_one_ordering_key_do_not_wait_for_each_other(bank):
+    bank.sync.apply_async((1, "a"), task_id="a", ordering_key="ann")
+    bank.app.outbox.signal(bank.sync.si(1, "b").set(ordering_key="ann"), "hello")
+    assert bank.ran() == "ab"
+
+
+def test_a_new_call_waits_for_a_revoked_one_that_is_still_running(bank):
+    def work(task, account, name):
+        bank.log.append(f"+{name}")
+        if name == "a":
+            bank.app.outbox.revoke(task.request.id)
+            later.append(sync.delay(account, "b"))
+            (stored,) = bank.app.outbox.tenant("default").effects.stored([f"default|#task|{later[0].id}"]).values()
+            assert stored.document["awaits_key"]
+        bank.log.append(f"-{name}")
+
+    later = []
+    sync = bank.task("revoked", work, **EXCLUSIVE)
+    sync.delay(1, "a")
+    assert bank.ran() == "ab"
+
+
+@pytest.mark.long
+def test_a_call_waits_for_a_failed_entity_which_goes_first_when_it_is_retried(bank):
+    def work(task, _account, name):
+        while signal := task.step.receive("next", "add", timeout="1m", close=True):
+            task.step.run("add", lambda: bank.log.append((name, signal.value / len(divisor))))
+        bank.log.append((name, "ended"))
+
+    divisor = []
+    cart = bank.task("cart", work, **EXCLUSIVE)
+    bank.app.outbox.signal(cart.s(1, "entity"), "add", 1)
+    bank.kit.run_for("1s")
+    bank.caller.delay(cart.si(1, "called"))
+    bank.kit.run_for("1m")
+    bank.app.outbox.signal(cart.s(1, "entity"), "add", 2)
+    bank.kit.run_for("1m")
+    assert bank.log == []
+    divisor.append(1)
+    bank.app.outbox.find_tasks(state="failed").change("retry", by="ada", why="it is fixed")
+    bank.kit.run_for("10m")
+    assert bank.log == [("entity", 1), ("entity", "ended"), ("called", 2), ("called", "ended")]
+
+
+@pytest.mark.long
+def test_one_of_two_calls_that_wait_for_each_others_key_fails(bank):
+    def work(task, _account, other=None):
+        if other:
+            task.step.sleep("pause", "1m")
+            task.step.call("call", sync.s(other))
+
+    sync = bank.task("both", work, **EXCLUSIVE)
+    results = [sync.delay("x", "y"), sync.delay("y", "x")]
+    bank.kit.run_for("10m")
+    assert sorted(result.state for result in results) == ["FAILURE", "SUCCESS"]
+
+
 def test_other_keys_and_tenants_and_a_call_that_declines_the_key_do_not_wait(bank):
     group(bank.sync.si(1, "a"), bank.sync.si(1, "late"), bank.sync.si(2, "b"), bank.sync.si(None, "c")).delay()
     bank.kit.run_for("1m")

@@ -4,6 +4,7 @@ import pytest
 from celery import Celery, chord, group
 from celery.backends.cache import DummyClient
 
+from outbox_core import InvalidInputError
 from outbox_core.dev import EmbeddedRedis
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
@@ -121,9 +122,17 @@ def test_an_id_that_two_tenants_have_chosen_cancels_nothing_unless_the_tenant_is
     for tenant in ("acme", "globex"):
         shop.become.apply_async([later], tenant=tenant)
     shop.kit.run_for("1s")
-    shop.app.outbox.revoke("own")
+    with pytest.raises(InvalidInputError, match="several tenants have a task own; name the tenant"):
+        shop.app.outbox.revoke("own")
     shop.kit.run_for("2m")
     assert shop.ran("value") == ["late", "late"]
+
+
+def test_a_replacement_whose_own_id_was_revoked_before_it_does_not_run(shop):
+    result = shop.become.apply_async([named(shop.value.si("late"))], countdown=60)
+    shop.app.control.revoke("own")
+    shop.kit.run_for("2m")
+    assert (result.state, shop.ran("value")) == ("REVOKED", [])
 
 
 @BACKENDS

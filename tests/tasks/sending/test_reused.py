@@ -159,6 +159,16 @@ def test_the_error_names_the_kept_call_whose_chain_continues_when_it_is_retried(
     assert result.get(timeout=1, follow_parents=False) == "statement for February"
 
 
+@pytest.mark.parametrize("is_group", [False, True])
+def test_revoking_the_result_of_a_dropped_call_leaves_the_first_call_alone(shop, is_group):
+    shop.request("January").delay()
+    dropped = shop.request("February")
+    result = (group(dropped, shop.export.s("March")) if is_group else dropped).delay()
+    result.revoke()
+    shop.work()
+    assert shop.exported == ["January"]
+
+
 @pytest.mark.long
 def test_a_member_of_a_chord_is_kept_and_fails_the_chord(shop):
     shop.request("January").delay()

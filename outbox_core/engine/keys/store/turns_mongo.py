@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.keys.staged import StagedKey
 from outbox_core.engine.keys.store.unique_codec import waits
-from outbox_core.engine.keys.store.unique_keys_mongo import TASK_FIELDS, KeyWrite, UniqueKeys
-from outbox_core.engine.keys.turns import AWAITS_KEY, UNSHARED, Turn, line_of
+from outbox_core.engine.keys.store.unique_keys_mongo import TASK_FIELDS, KeyState, KeyWrite, UniqueKeys
+from outbox_core.engine.keys.turns import AWAITS_KEY, UNSHARED, Turn, is_line, line_of
 from outbox_core.engine.model.order import in_ms
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import BLOCK, UNFINISHED, State
@@ -38,6 +38,9 @@ class Turns(UniqueKeys):
                 raise ClaimLostError(f"{effect.effect_id}: the claim no longer holds the effect")
 
         others = [task for task in self._tasks_with(key, transaction) if task["_id"] != effect.effect_id]
+        own_order = "" if is_line(effect.ordering_key) else effect.ordering_key
+        if own_order:  # That key keeps these apart already, and they may be waiting for this call.
+            others = [task for task in others if task.get("ordering_key") != own_order]
         # A task that has not started gives way. It may be due much later, or need a permit that this call has.
         unstarted = [task for task in others if waits(task) and not task.get("received")]
         holders = [task for task in others if task not in unstarted]
@@ -59,6 +62,8 @@ class Turns(UniqueKeys):
             self._note_writes([taken], self._now(), transaction)
             return Turn.TAKEN
 
+        if own_order:  # It cannot be in the line as well.
+            return Turn.LATER
         borrower = next((one for one in holders if one["state"] in UNFINISHED and not one.get("ordering_key")), None)
         if is_first:  # Senders now find it, so their new tasks cannot keep it waiting for ever.
             write({"$set": {**keyed, AWAITS_KEY: True}})
@@ -73,7 +78,10 @@ class Turns(UniqueKeys):
         return Turn.BLOCKED
 
     def _tasks_with(self, key: str, transaction: Transaction) -> list[Document]:
-        """Return the tasks that have a key. A revoked one counts until its run and its undos have ended."""
+        """Return the tasks that have a key. A revoked one counts until its run and its undos have ended.
+
+        A failed entity counts until it is cancelled, because later signals wait in its inbox.
+        """
         (state,) = self._key_states([StagedKey(self._tenant, key)], transaction).values()
         query = {"tenant_id": self._tenant, "unique_key": {"$in": [key], "$gt": ""}, AWAITS_KEY: None}
         query["state"] = {"$in": [one.value for one in UNFINISHED]}
@@ -81,16 +89,22 @@ class Turns(UniqueKeys):
             unfinished = list(self._in(transaction, EFFECTS).find(query, TASK_FIELDS, session=transaction.session))
         ending = [task for task in state.tasks if task["state"] not in UNFINISHED]
         # An undo that has a place in the line needs no other turn.
-        return [*unfinished, *(task for task in ending if not (task.get("undone_by") and task.get("ordering_key")))]
+        undoing = [task for task in ending if not (task.get("undone_by") and task.get("ordering_key"))]
+        failed = KeyState(state.key)
+        self._search_failed([failed], transaction, has_received=True)
+        return [*unfinished, *undoing, *failed.tasks]
 
     def _wait_for(self, task_ids: set[str], task_id: str, transaction: Transaction) -> bool:
-        """Return whether any of `task_ids` waits for `task_id`, through its calls, replacements or undos."""
+        """Return whether any of `task_ids` waits for `task_id`, through calls, replacements, undos or keys."""
         level = task_ids
         seen: set[str] = set()
         while level and task_id not in level:
             seen |= level
             found = self.relatives(sorted(level), transaction)
-            level = {other for one in found for other in (*one.dependent_tasks, one.undone_by) if other} - seen
+            level = {other for one in found for other in (*one.dependent_tasks, one.undone_by) if other}
+            for line in {one.ordering_key for one in found if one.state == State.BLOCKED and is_line(one.ordering_key)}:
+                level.add(self._first_in(line, transaction) or "")
+            level -= {"", *seen}
         return bool(level)
 
     def _first_in(self, line: str, transaction: Transaction) -> str | None:

@@ -69,11 +69,11 @@ class KeyState:
     staged_id: str = ""
     """The id of one of its staged calls, if it has any."""
     holder_id: str = ""
-    """The id of the unshared task that has the key, if there is one; see `turns.py`."""
+    """The id of a task that has the key but takes no calls: an unshared one, or one that is revoked and still runs."""
 
     @property
     def is_contended(self) -> bool:
-        """Whether an unshared task has the key or is next to get it, so that a new task must wait for its turn."""
+        """Whether such a task has the key or is next to get it, so that a new task must wait for its turn."""
         return bool(self.holder_id) or any(task.get(UNSHARED) for task in self.tasks)
 
 
@@ -143,8 +143,9 @@ class UniqueKeys(RelativeWrites):
             # Release 0.3.0 does not write `newest`.
             state.knows_newest = bool(state.receipts) and state.receipts[-1][1] == document.get("newest")
             state.tasks = [task for task in document["tasks"] if self._takes_calls(task, transaction)]
-            for task in filter(_holds_unshared, document["tasks"]):
-                if state.tasks or task["state"] == State.CLAIMED:  # A revoked task may still be running.
+            for task in document["tasks"]:
+                is_stopping = task["state"] == State.CLAIMED and task.get("revoked") and not task.get(AWAITS_KEY)
+                if is_stopping or (state.tasks and _holds_unshared(task)):
                     state.holder_id = task["event_id"]
             state.staged_id = next((call["event_id"] for call in document["staged"]), "")
         return {state.key: state for state in by_id.values()}
