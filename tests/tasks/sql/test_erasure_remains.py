@@ -202,7 +202,8 @@ def test_a_result_whose_id_another_tenant_uses_is_kept_and_listed(app):
         echo.apply_async([tenant], task_id="same", tenant=tenant)
         app.outbox.run_slice(tenant)
     assert list(app.outbox.find_tasks(tenant="acme").change("erase", **WHO).remains.results) == ["same"]
-    assert app.AsyncResult("same").result == "beta"
+    stored = app.backend.get(app.backend.get_key_for_task("same"))  # No reader gets the result of a shared id.
+    assert app.backend.decode(stored)["result"] == "beta"
     assert not app.outbox.find_tasks(tenant="beta").change("erase", **WHO).remains
     assert app.AsyncResult("same").state == "PENDING"
 
