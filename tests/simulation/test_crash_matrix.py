@@ -43,6 +43,7 @@ NOT_STRUCK = {
     "transactions.begin_async": "it needs an async client; tests on real workers are killed around its commit",
     "surveys.with_live_work": "it precedes a claim with no write between, and only orders the tenants",
     "effects.is_uncommitted": "it only decides how long a revocation waits for live workers",
+    "effects.overtaking_call": "it precedes a run with no write between, and only chooses that run's arguments",
     "effects.next_due": FOR_PEOPLE,
     "effects.key_holder": FOR_PEOPLE,
     "effects.limiter": FOR_PEOPLE,

@@ -14,6 +14,10 @@ _TURN_S = 0.0001
 """The least time between two turns of a thread."""
 
 
+class _Thread(greenlet):
+    """A thread of some process. A bare greenlet would be taken for one that a task beside it has started."""
+
+
 class Process:
     """A group of threads that can be killed or frozen together, also through their `parent`."""
 
@@ -46,7 +50,7 @@ class Scheduler(MemoryClock):
         return getattr(getcurrent(), "process", None)
 
     def spawn(self, process, target):
-        thread = greenlet(target, self._main)
+        thread = _Thread(target, self._main)
         thread.process = process
         self._threads.append(thread)
         self.wake(thread)
