@@ -62,10 +62,10 @@ def current_origin() -> Origin:
     """
     thread = current_thread()
     found: Origin | None = origin.get(getattr(thread, "outbox_origin", None))
-    if found is None:
+    if found is None or found is NOBODY:
         greenlet = sys.modules.get("greenlet")
         is_callback = greenlet and type(own := greenlet.getcurrent()) is greenlet.greenlet and own.parent is not None
-        is_applications = (thread.daemon or thread is main_thread()) and not is_callback
+        is_applications = (found or thread.daemon or thread is main_thread()) and not is_callback
         found = NOBODY if is_applications else Origin(tenant=DEFAULT_TENANT, named_runs=NamedRuns.ended)
     return found._replace(is_of_step=True) if current_step.get() else found
 

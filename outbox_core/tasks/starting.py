@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from contextvars import Context, copy_context
 from functools import cache, partial, wraps
 from importlib import import_module
-from threading import Thread, current_thread
+from threading import Thread, current_thread, get_ident
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.background import OutboxThread
@@ -47,6 +47,7 @@ class _Submitter(NamedTuple):
     tenant: str | None
     cause: Mapping[str, str]
     pid: int
+    thread_id: int
 
     def bind(self, run: Callable[..., Any], function: object) -> object:
         """Return a function that calls this one through `run`. An optional callback may be None."""
@@ -119,7 +120,7 @@ def _passing_origin(method: Callable[..., Any]) -> Callable[..., Any]:
         if tenant is None and not _is_in_this_process(pool.__class__):  # The other one would have to import the outbox.
             return method(pool, *args, **kwargs)
         cause = {name: value for name, value in current_cause.get().items() if name in {CAUSE, SOURCE, UNDOING}}
-        submitter = _Submitter(new_origin(is_job=True), tenant, cause, os.getpid())
+        submitter = _Submitter(new_origin(is_job=True), tenant, cause, os.getpid(), get_ident())
         given = list(args)
         for name, run in runners.items():
             if (index := names.index(name)) < len(given):
@@ -138,7 +139,8 @@ def _is_in_this_process(pool: type) -> bool:
 
 
 def _run_job(submitter: _Submitter, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    vars(current_thread())["outbox_origin"] = NOBODY  # It does not work for the code that has started it.
+    if submitter.thread_id != get_ident():  # A pool's own thread does not work for the code that has started it.
+        vars(current_thread())["outbox_origin"] = NOBODY
     run = partial(_run_callback, submitter, function, *args, **kwargs)
     # A forked process has the context of the code that has started it.
     return run() if submitter.pid == os.getpid() else _applications_context().run(run)

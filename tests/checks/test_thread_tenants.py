@@ -5,6 +5,7 @@ from contextvars import copy_context
 from functools import partial
 from threading import Event, Thread
 
+import gevent.pool
 import pytest
 
 from outbox_core import ConfigurationError, StrictModeError
@@ -73,6 +74,14 @@ def test_tenant_not_inherited_passes_in_the_default_tenant(app, send):
         in_thread(partial(send, app))
 
     assert run_for(app, ["acme", "default"], body) is None
+
+
+def test_tenant_not_inherited_fires_in_a_thread_that_has_used_a_pool_of_greenlets(app):
+    def send():
+        gevent.pool.Pool(1).map(abs, [0])
+        app.tasks["shop.mail"].delay()
+
+    assert isinstance(run_for(app, ["acme"], lambda _: in_thread(send)), StrictModeError)
 
 
 def test_tenant_not_inherited_passes_in_a_daemon_thread_of_the_application(app):

@@ -53,10 +53,15 @@ def _in_own_loop(start):
 
 def _in_gevent_threads(function):
     pool = gevent.threadpool.ThreadPool(1)
+    thread = pool.apply(threading.current_thread)
     try:
         return pool.map(lambda _: _outcome(function), [0])[0].result()
     finally:
         pool.kill()
+        # Before Python 3.13, a thread that `threading` has not started stays listed after its end.
+        with threading._active_limbo_lock:
+            if threading._active.get(thread.ident) is thread:
+                del threading._active[thread.ident]
 
 
 def _in_link(function):
