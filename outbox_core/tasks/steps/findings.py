@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.checks import Finding
 from outbox_core.errors import StrictModeError
 
 if TYPE_CHECKING:
@@ -36,7 +37,12 @@ class Findings:
                 gate.refusal = gate.refusal or error
             raise
 
-    def report(self, check: Check, what: str) -> None:
-        """Warn about what the task has done."""
+    def report(self, check: Check, what: str, *, fails: bool = False) -> None:
+        """Warn about what the task has done. If it `fails`, also fail the task, unless the app allows the check."""
         name = self._task.name
-        self._checks.report(check, name, f"task {name} {what}", example=self._task_id, function=self._task.run)
+        finding = Finding(check, name, f"task {name} {what}")
+        self._checks.report(check, name, finding.detail, example=self._task_id, function=self._task.run)
+        if fails and not self.allows(check):
+            error = StrictModeError(str(finding))
+            error.key = finding.key
+            raise self._gate.refuse(error)

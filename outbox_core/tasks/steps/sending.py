@@ -89,16 +89,11 @@ def _check_new_call(log: StepLog, what: str, digest: str, *, is_repeated: bool) 
     """
     check = Check.CALL_OUTSIDE_STEP
     table, checks, findings = log.table, log.path_checks, log.findings
-    if findings.allows(check) or table.path.has_moved_on or table.workflow.changes_accepted:
+    if findings.allows(check) or table.path.is_free:
         return
     with log.gate.lock:
         if is_repeated:
             log.sent.note_refused(what, digest)
             checks.leave_path(f"{what} outside a step", check)
             findings.fail(check, f"an earlier run made {what} outside a step with other arguments or in a transaction")
-        checks.pass_sleep_if_over()
-        if not checks.may_begin_new_step():
-            checks.leave_path(f"{what} outside a step", check)
-        branch = table.numbers.branch(with_others=False)
-        if branch.is_body and not branch.has_others and (step := table.path.step_ahead()):
-            findings.fail(check, f"{what} is made outside a step, before the finished step {step.label!r}")
+        checks.check_new(f"{what} outside a step", check)
