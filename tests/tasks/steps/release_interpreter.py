@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from outbox_core import StepTimeoutError
-from tests.tasks.steps.release_plans import WAITS
+from tests.tasks.steps.release_plans import WAITS, patches_in
 
 
 class ServiceError(Exception):
@@ -99,9 +99,7 @@ class _Interpreter:
         for operation in block:
             kind = operation["kind"]
             if kind == "patch":
-                is_new = self.steps.patched(operation["name"])
-                self.note("patched", name=operation["name"], is_new=is_new, in_branch=self.in_gather)
-                await self.block(operation["new" if is_new else "old"], turns)
+                await self.block(operation["new" if self.patched(operation["name"]) else "old"], turns)
             elif kind == "if":
                 is_large = (self.amount + sum(turns)) % 5 >= operation["threshold"]
                 await self.block(operation["then" if is_large else "else"], turns)
@@ -109,11 +107,18 @@ class _Interpreter:
                 for turn in range(operation["times"]):
                     await self.block(operation["body"], (*turns, turn))
             elif kind == "gather":
+                for name in patches_in(operation):  # A branch cannot be the first to ask.
+                    self.patched(name)
                 self.branches, self.in_gather = 2, True
                 await asyncio.gather(*(self.branch(operation[name], turns) for name in operation["order"]))
                 self.in_gather = False
             else:
                 await self.handled(operation, turns)
+
+    def patched(self, name):
+        is_new = self.steps.patched(name)
+        self.note("patched", name=name, is_new=is_new, in_branch=self.in_gather)
+        return is_new
 
     async def branch(self, block, turns):
         await self.block(block, turns)

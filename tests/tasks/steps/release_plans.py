@@ -88,6 +88,15 @@ def _resolved(block, side):
     return result
 
 
+def patches_in(operation):
+    """Yield the names of the patches in an operation."""
+    if operation["kind"] == "patch":
+        yield operation["name"]
+    for key in (*_BLOCKS, "old", "new"):
+        for inner in operation.get(key, ()):
+            yield from patches_in(inner)
+
+
 def _patch(name, old, new):
     return {"kind": "patch", "name": name, "old": old, "new": new}
 

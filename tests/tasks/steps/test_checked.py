@@ -51,10 +51,13 @@ def test_step_arguments_changed_fires_for_a_loop_of_calls(service, kit):
     assert (service.state, service.done) == ("failed", ["a"])
 
 
-def test_step_arguments_changed_passes_with_the_id_in_the_name(service):
+def test_a_loop_over_a_query_with_ids_in_its_names_goes_on_if_the_app_allows_changes(service):
     service.flows.broken.add("b")
     service.start(partial(charging, service, "abc", lambda order: f"charge {order}"))
     service.flows.broken.clear()
+    service.change("retry")
+    assert (service.state, service.done) == ("failed", ["a"])
+    install(service.flows.app, allow="workflow-changed:process")
     service.change("retry")
     assert (service.state, service.done) == ("succeeded", ["a", "b", "c"])
 
@@ -145,13 +148,14 @@ def test_result_of_other_arguments_passes_for_a_time(service, kit, recwarn):
     assert (service.state, list(recwarn)) == ("succeeded", [])
 
 
-def test_step_arguments_changed_fires_if_the_first_use_of_a_name_is_removed(service, kit):
-    def code(step):
+def test_step_arguments_changed_fires_if_a_use_of_a_name_is_moved(service, kit):
+    def code(first, second, step):
+        service.do(step, "email", first)
         step.wait_for("go")
-        service.do(step, "email", "invoice")
+        service.do(step, "email", second)
 
-    service.start(lambda step: (service.do(step, "email", "welcome"), code(step)))
-    service.release(code)
+    service.start(partial(code, "welcome", "invoice"))
+    service.release(partial(code, "invoice", "welcome"))
     service.signal("go")
     kit.run_for(3)
     assert "step-arguments-changed:process" in service.error
@@ -300,22 +304,15 @@ def test_ignore_before_the_wait_is_held_like_a_return(service):
     assert service.state == "suspended"
 
 
-def guarded_in_a_step(service, step):
-    if not step.run("status", lambda: "charge" in service.done):
-        guarded(service, step)
-
-
 def guarded_call(service, step):
     if "charge" not in service.done:
         service.flows.value.delay("charge")
         service.do(step, "ship")
 
 
-@pytest.mark.parametrize(("first", "second"), [(guarded, guarded), (guarded, guarded_in_a_step), (guarded_call,) * 2])
-def test_a_retried_run_that_returns_before_finished_work_fails(service, first, second):
-    interrupt(service, first, waits=False)
-    service.release(partial(second, service))
-    service.change("retry")
+@pytest.mark.parametrize("code", [guarded, guarded_call])
+def test_a_retried_run_that_returns_before_finished_work_fails(service, code):
+    interrupt(service, code, waits=False)
     assert (service.state, service.done) == ("failed", ["charge"])
     assert "step-not-reached:process" in service.error
     install(service.flows.app, allow="step-not-reached:process")
@@ -332,17 +329,6 @@ def test_an_accepted_change_does_not_exempt_a_later_return(service):
     service.signal("new")
     service.change("retry")
     assert "step-not-reached:process" in service.error
-
-
-def test_a_retry_may_leave_out_a_finished_step_if_it_reaches_the_one_that_failed(service):
-    def code(service, step):
-        if "charge" not in service.done:
-            service.do(step, "charge")
-        service.do(step, "ship")
-
-    with pytest.warns(OutboxWarning, match="did not reach step 'charge'"):
-        interrupt(service, code, waits=False)
-    assert (service.state, service.done) == ("succeeded", ["charge", "ship"])
 
 
 def test_a_retried_run_is_not_replaced_before_its_finished_steps(service):
@@ -397,83 +383,6 @@ def test_a_race_of_two_waits_fails_although_nothing_awaits_the_error(timed):
     assert "a task waits for one thing at a time" in service.error
 
 
-def charge(order):
-    current_task.app.tasks["value"].run(order)
-
-
-def audit(order):
-    charge(f"audit {order}")
-
-
-@pytest.mark.parametrize("fix", ["old name", "allow"])
-@pytest.mark.parametrize("kind", ["function", "partial", "call"])
-def test_a_renamed_step_does_not_repeat_its_work_in_a_retry(service, kind, fix):
-    def code(name, step):
-        if kind == "call":
-            step.call(name, service.flows.value.s("charge"))
-        else:
-            step.run(name, *([charge, "charge"] if kind == "function" else [partial(charge, "charge")]))
-        service.do(step, "ship")
-
-    service.flows.broken.add("ship")
-    service.start(partial(code, "charge"))
-    service.flows.broken.clear()
-    service.release(partial(code, "pay"))
-    service.change("retry")
-    assert (service.state, service.done) == ("failed", ["charge"])
-    assert "step 'pay' would repeat the finished step 'charge'" in service.error
-    if fix == "allow":
-        install(service.flows.app, allow="step-not-reached:process")
-    else:
-        service.release(partial(code, "charge"))
-    service.change("retry")
-    assert (service.state, service.done) == ("succeeded", ["charge"] * (2 if fix == "allow" else 1) + ["ship"])
-
-
-def test_a_retry_runs_an_added_step_that_has_the_function_or_the_arguments_of_the_next(service):
-    def code(step):
-        step.run("charge", charge, 1)
-        service.do(step, "ship")
-
-    service.flows.broken.add("ship")
-    service.start(code)
-    service.flows.broken.clear()
-    service.release(lambda step: (step.run("audit", audit, 1), step.run("fee", charge, 2), code(step)))
-    service.change("retry")
-    assert (service.state, service.done) == ("succeeded", [1, "audit 1", 2, "ship"])
-
-
-@pytest.mark.parametrize(
-    ("names", "values"),
-    [
-        (["reserve:0", "reserve:1"], [1, 1]),
-        (["do:a", "do:b"], ["x" * 1_000 + "a", "x" * 1_000 + "b"]),
-        (["do:a", "do:b"], [[SimpleNamespace(item=item)] for item in "ab"]),
-    ],
-    ids=["numbered", "long texts", "objects"],
-)
-def test_a_new_step_of_a_retry_is_not_taken_for_a_renamed_one(service, names, values):
-    service.flows.broken.add("ship")
-    service.start(lambda step: (step.run(names[0], audit, values[0]), service.do(step, "ship")))
-    service.flows.broken.clear()
-    service.release(lambda step: (step.run(names[1], audit, values[1]), service.do(step, "ship")))
-    with pytest.warns(OutboxWarning, match="did not reach"):
-        service.change("retry")
-    assert (service.state, len(service.done)) == ("succeeded", 3)
-
-
-def test_step_not_reached_fires_for_a_renamed_step(service):
-    service.flows.broken.add("ship")
-    service.start(lambda step: (service.do(step, "charge"), service.do(step, "ship")))
-    service.flows.broken.clear()
-    service.release(lambda step: (service.do(step, "pay"), service.do(step, "ship")))
-    with pytest.warns(OutboxWarning, match="did not reach step 'charge'") as caught:
-        service.change("retry")
-    warning, code = caught.pop(OutboxWarning), service.task.run.__code__
-    assert (warning.filename, warning.lineno) == (code.co_filename, code.co_firstlineno)
-    assert [service.row.steps[position].name for position in service.row.unreached_steps] == ["charge"]
-
-
 def test_step_not_reached_passes_for_the_handler_of_a_retried_step(timed):
     service = Service(timed, allow=["handled-step-retried"])
     timed.broken.add("ship")
@@ -481,22 +390,6 @@ def test_step_not_reached_passes_for_the_handler_of_a_retried_step(timed):
     timed.broken.clear()
     service.change("retry")
     assert (service.state, service.done) == ("succeeded", ["refund", "ship"])
-
-
-def test_step_not_reached_passes_for_a_removed_step(service):
-    def code(step):
-        step.wait_for("review")
-        step.wait_for("payment")
-        service.do(step, "ship")
-
-    service.start(lambda step: (service.do(step, "scan"), code(step)))
-    service.release(code)
-    service.signal("review")
-    service.flows.broken.add("ship")
-    service.signal("payment")
-    service.flows.broken.clear()
-    service.change("retry")
-    assert (service.state, service.row.unreached_steps) == ("succeeded", {"0"})
 
 
 def test_a_shortened_loop_is_found_although_an_earlier_release_has_left_no_unfinished_items(service, kit):

@@ -216,7 +216,7 @@ def test_such_a_loop_goes_on_at_once_if_the_check_is_allowed(timed, item, fails_
     ],
     ids=["same items", "equal items", "changed content", "time of the run"],
 )
-def test_a_correct_loop_passes(timed, argument):
+def test_a_correct_loop_passes(timed, kit, argument):
     runs = count()
 
     def code(step):
@@ -230,6 +230,7 @@ def test_a_correct_loop_passes(timed, argument):
 
     service = Service(timed, **RETRIES)
     service.start(code)
+    kit.run_for(3)
     assert service.state == "succeeded"
 
 

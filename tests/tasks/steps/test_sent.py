@@ -161,6 +161,7 @@ def test_a_call_is_still_skipped_after_a_release_has_removed_the_step_before_it(
 
     service.start(lambda step: (service.do(step, "scan"), code(step)))
     service.release(code)
+    service.change("run", accept_changes=True)
     service.signal("go")
     assert (service.state, service.done) == ("succeeded", ["scan", "mail"])
 
@@ -531,7 +532,7 @@ def test_a_new_call_before_a_finished_step_fails_a_retried_workflow(service, kit
     service.release(lambda step: (service.flows.value.delay("mail"), code(step)))
     kit.run_to_the_end()
     assert (service.state, service.done) == ("failed", [])
-    assert "before the finished step 'pack'" in service.error
+    assert "outside a step before step 'pack'" in service.error
 
 
 def test_allow_makes_the_call_with_its_new_arguments(timed, kit):

@@ -1,0 +1,561 @@
+"""A run meets every finished step, and then its open wait, before it does anything new or ends."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from itertools import count
+
+import pytest
+from pydantic import BaseModel
+
+from outbox_core import OutboxWarning, install
+from outbox_core.engine.model.workers import WorkerReport
+from outbox_core.errors import RunCancelledError
+from tests.tasks.steps.releases import Service
+
+pytestmark = [pytest.mark.promise("T29", "T30"), pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")]
+
+
+@pytest.fixture
+def service(timed):
+    return Service(timed)
+
+
+def interrupted(service, step):
+    """Stop the first run in the way that `start` has chosen."""
+    if service.how == "wait":
+        step.wait_for("go")
+    elif service.how == "crash" and "ship" in service.flows.broken:
+        raise RunCancelledError
+    service.do(step, "ship")
+
+
+def start(service, how, code):
+    service.how = how
+    service.flows.broken.add("ship")
+    with suppress(RunCancelledError):
+        service.start(code)
+    service.flows.broken.clear()
+
+
+def go_on(service, kit, **options):
+    if service.state == "failed":
+        service.change("retry", **options)
+    elif options:
+        service.change("run", **options)
+    elif service.how == "wait":
+        service.signal("go")
+    kit.advance(timedelta(minutes=10))
+    service.outbox.tenant("default").effects.reclaim()
+    service.flows.work()
+
+
+def steps(service, names, step):
+    for name in names.split():
+        service.do(step, name)
+    interrupted(service, step)
+
+
+in_each_way = pytest.mark.parametrize("how", ["wait", "failure", "crash"])
+
+
+@in_each_way
+@pytest.mark.parametrize("way_out", ["rollback", "acceptance"])
+@pytest.mark.parametrize(
+    ("changed", "added"),
+    [("scan pay", ["pay"]), ("scan", []), ("charge", []), ("audit scan charge", ["audit"])],
+    ids=["renamed", "last removed", "first removed", "added"],
+)
+def test_a_run_that_misses_a_finished_step_is_stopped_and_kept(service, kit, how, changed, added, way_out):
+    start(service, how, partial(steps, service, "scan charge"))
+    service.release(partial(steps, service, changed))
+    go_on(service, kit)
+    assert (service.state, service.done) == ("suspended" if how == "wait" else "failed", ["scan", "charge"])
+    if way_out == "rollback":
+        service.release(partial(steps, service, "scan charge"))
+        go_on(service, kit)
+    else:
+        go_on(service, kit, accept_changes=True)
+    assert (service.state, service.done) == ("succeeded", ["scan", "charge", *added * (way_out != "rollback"), "ship"])
+
+
+@in_each_way
+def test_finished_steps_may_be_reordered(service, kit, how):
+    start(service, how, partial(steps, service, "scan charge"))
+    service.release(partial(steps, service, "charge scan"))
+    go_on(service, kit)
+    assert (service.state, service.done) == ("succeeded", ["scan", "charge", "ship"])
+
+
+def test_a_held_call_names_the_step_and_leaves_its_signal_unread(service, kit):
+    start(service, "wait", partial(steps, service, "scan"))
+    service.release(partial(steps, service, ""))
+    go_on(service, kit)
+    assert service.held_at == "a path without step 'scan'"
+    assert all("signal" not in step for step in service.row.document["steps"].values())
+
+
+def test_an_accepted_removal_holds_for_later_runs_but_excuses_no_other_step(service):
+    def code(names, step):
+        for name in names.split():
+            service.do(step, name)
+        for name in ("first", "second", "third"):
+            step.wait_for(name)
+
+    service.start(partial(code, "fax scan"))
+    service.release(partial(code, "scan"))
+    service.change("run", accept_changes=True)
+    service.signal("first")
+    assert (service.row.open_wait.label, service.held_at) == ("second", "")
+    service.release(partial(code, ""))
+    service.signal("second")
+    assert service.held_at == "a path without step 'scan'"
+
+
+@pytest.mark.parametrize("has_other_worker", [True, False])
+def test_a_retry_is_left_to_other_workers_for_five_minutes(service, kit, monkeypatch, has_other_worker):
+    start(service, "failure", partial(steps, service, "charge"))
+    monkeypatch.setattr(service.flows.app.outbox.tasks, "has_other_workers", True)
+    service.release(partial(steps, service, "pay"))
+    idle = {"queues": ["celery"], "default_queue": "celery", "pool": "solo", "concurrency": 1, "running": 0}
+    report = WorkerReport(worker_id="other", name="other", tasks=["process"] * has_other_worker, **idle)
+    service.outbox.store.workers.record(report)
+    service.change("retry")
+    states = []
+    for _ in range(33):
+        service.outbox.store.workers.record(report)
+        kit.run_for(10)
+        states.append(service.state == "failed")
+    assert (states[28], states[-1], service.done) == (not has_other_worker, True, ["charge"])
+
+
+# Handlers
+
+
+def refunding(service, in_handler, after_handler, step):
+    try:
+        service.do(step, "book")
+    except OSError:
+        for name in in_handler:
+            service.do(step, name)
+    steps(service, after_handler, step)
+
+
+@in_each_way
+@pytest.mark.parametrize(("in_handler", "after_handler"), [(["credit"], ""), ([], "credit")])
+def test_the_handler_of_a_stored_error_is_part_of_the_path(service, kit, how, in_handler, after_handler):
+    service.flows.broken.add("book")
+    start(service, how, partial(refunding, service, ["refund"], ""))
+    service.release(partial(refunding, service, in_handler, after_handler))
+    go_on(service, kit)
+    assert service.done == ["refund"]
+    service.release(partial(refunding, service, ["refund"], ""))
+    go_on(service, kit)
+    assert (service.state, service.done) == ("succeeded", ["refund", "ship"])
+
+
+@pytest.mark.parametrize("how", ["wait", "failure"])
+def test_a_run_need_not_meet_the_handler_of_an_error_from_outside_the_steps(service, kit, how):
+    def code(step):
+        try:
+            if "ship" in service.flows.broken:
+                raise TimeoutError  # noqa: TRY301 - it stands for a request
+        except TimeoutError:
+            service.do(step, "warn")
+        interrupted(service, step)
+
+    start(service, how, code)
+    go_on(service, kit)
+    assert (service.state, service.done) == ("succeeded", ["warn", "ship"])
+
+
+def test_a_retry_need_not_meet_the_steps_that_followed_its_error(timed):
+    service = Service(timed, allow="handled-step-retried")
+
+    def code(step):
+        failure = None
+        try:
+            service.do(step, "ship")
+        except OSError as error:
+            failure = error
+        if failure:
+            service.do(step, "apologize")
+            raise failure
+        service.do(step, "new" if step.patched("bill") else "old")
+
+    start(service, "failure", code)
+    service.change("retry")
+    assert (service.state, service.done) == ("succeeded", ["apologize", "ship", "new"])
+
+
+def test_a_retry_with_new_arguments_may_take_another_path(timed, kit):
+    @timed.app.task(bind=True, shared=False)
+    def crawl(self, page):
+        self.step.run(f"page:{page}", timed.do, page)
+        if page < 3:
+            raise self.retry(args=(page + 1,), countdown=1)
+
+    result = crawl.delay(1)
+    kit.run_to_the_end()
+    assert (result.state, timed.ran("value")) == ("SUCCESS", [1, 2, 3])
+
+
+def test_a_cancelled_step_may_run_again_in_a_retry(timed, kit):
+    service = Service(timed, is_async=True)
+
+    async def code(step):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.02):
+                await step.run("enrich", asyncio.sleep, 30)
+        await service.do(step, "charge")
+        await service.do(step, "ship")
+
+    start(service, "failure", code)
+    go_on(service, kit)
+    assert (service.state, service.done) == ("succeeded", ["charge", "ship"])
+
+
+def test_a_background_task_does_not_exempt_the_body(timed, kit):
+    service = Service(timed, is_async=True)
+
+    async def code(name, step):
+        background = asyncio.create_task(asyncio.sleep(30))
+        try:
+            await service.do(step, name)
+            await service.do(step, "ship")
+        finally:
+            background.cancel()
+
+    start(service, "failure", partial(code, "charge"))
+    service.release(partial(code, "pay"))
+    go_on(service, kit)
+    assert (service.state, service.done) == ("failed", ["charge"])
+
+
+# Patches
+
+
+def billing(service, step, *, has_patch):
+    is_new = has_patch and step.patched("bill first")
+    if is_new:
+        service.do(step, "bill first", "bill")
+    interrupted(service, step)
+    if not is_new:
+        service.do(step, "bill")
+
+
+@in_each_way
+def test_a_rollback_does_not_repeat_the_work_of_a_new_path(service, kit, how):
+    start(service, how, partial(billing, service, has_patch=True))
+    service.release(partial(billing, service, has_patch=False))
+    go_on(service, kit)
+    assert service.done == ["bill"]
+    service.release(partial(billing, service, has_patch=True))
+    go_on(service, kit)
+    assert (service.state, service.done) == ("succeeded", ["bill", "ship"])
+
+
+@pytest.mark.parametrize("way_out", ["acceptance", "allow"])
+@in_each_way
+def test_a_removed_step_does_not_make_a_later_patch_false(service, kit, how, way_out):
+    def code(step):
+        service.do(step, "scan")
+        if how == "wait":
+            step.wait_for("go")
+        service.do(step, "checked" if step.patched("fraud") else "unchecked")
+
+    start(service, how, partial(steps, service, "fax scan"))
+    service.release(code)
+    if way_out == "allow":
+        install(service.flows.app, allow="workflow-changed:process")
+    go_on(service, kit)
+    if way_out == "acceptance":
+        assert service.row.patches == {}
+        go_on(service, kit, accept_changes=True)
+    assert (service.state, service.done) == ("succeeded", ["fax", "scan", "checked"])
+
+
+def test_a_removed_sleep_stops_a_run_only_if_a_false_patch_rests_on_it(service, kit):
+    def code(step, *, sleeps=False, has_patch=False):
+        service.do(step, "scan")
+        if sleeps:
+            step.sleep("pause", 0)
+        if has_patch and step.patched("fraud"):
+            service.do(step, "check")
+        service.do(step, "ship")
+
+    start(service, "failure", partial(code, sleeps=True))
+    service.release(partial(code, has_patch=True))
+    go_on(service, kit)
+    assert (service.state, service.row.patches) == ("failed", {})
+    service.release(code)
+    go_on(service, kit)
+    assert (service.state, service.done) == ("succeeded", ["scan", "ship"])
+
+
+def test_an_acceptance_keeps_a_patch_false_before_a_finished_step(service, kit):
+    def code(step):
+        service.do(step, "verify")
+        steps(service, "pay-new" if step.patched("bank") else "pay", step)
+
+    start(service, "failure", partial(steps, service, "pay"))
+    service.release(code)
+    go_on(service, kit, accept_changes=True)
+    assert (service.state, service.done) == ("succeeded", ["pay", "verify", "ship"])
+
+
+def test_a_retry_that_code_without_its_patch_has_continued_stays_on_the_old_path(service, kit):
+    def code(step, *, has_patch=True):
+        is_new = has_patch and step.patched("bank")
+        steps(service, "scan pay-new" if is_new else "scan pay", step)
+
+    service.flows.broken.add("pay-new")
+    start(service, "failure", code)
+    service.flows.broken.add("ship")
+    service.release(partial(code, has_patch=False))
+    go_on(service, kit)
+    service.flows.broken.clear()
+    service.release(code)
+    go_on(service, kit)
+    assert (service.state, service.done) == ("succeeded", ["scan", "pay", "ship"])
+
+
+@pytest.mark.parametrize(("is_asked_before", "state"), [(True, "succeeded"), (False, "failed")])
+def test_a_branch_gets_only_the_answer_of_a_patch_that_the_body_has_asked_for(timed, is_asked_before, state):
+    service = Service(timed, is_async=True, autoretry_for=(Exception,))
+
+    async def code(step):
+        async def branch():
+            step.patched("scan")
+
+        if is_asked_before:
+            step.patched("scan")
+        await asyncio.gather(branch())
+
+    service.start(code)
+    assert service.state == state
+    assert is_asked_before or "call it before starting the branch" in service.error
+
+
+# What `tasks check` finds
+
+
+def places(cli):
+    found = cli("tasks", "check", "--yes", "--json", code=1)["departures"]
+    return [one["place"] for one in found]
+
+
+@pytest.mark.parametrize("how", ["wait", "failure"])
+def test_the_check_finds_a_deleted_old_path(service, cli, how):
+    def code(step):
+        step.patched("bill last")
+        interrupted(service, step)
+
+    start(service, how, partial(steps, service, "bill"))
+    service.release(code)
+    assert places(cli) == ["a path without step 'bill'"]
+
+
+def test_the_check_finds_a_deleted_patch(service, cli):
+    def code(step, *, has_patch):
+        if has_patch:
+            step.patched("price")
+        step.wait_for("trial")
+        step.wait_for("renew")
+
+    service.start(partial(code, has_patch=False))
+    service.release(partial(code, has_patch=True))
+    service.signal("trial")
+    service.release(partial(code, has_patch=False))
+    assert places(cli) == ["code without the patch 'price'"]
+
+
+def test_the_check_does_not_run_the_code_after_the_last_finished_step(service, cli):
+    def code(step):
+        service.do(step, "charge")
+        service.flows.do("ship")
+
+    start(service, "failure", code)
+    report = cli("tasks", "check", "--yes", "--json")
+    assert (report["checked"], report["departures"], service.done) == (1, [], ["charge"])
+
+
+# Arguments
+
+
+@dataclass
+class Payout:
+    iban: str
+
+
+class Transfer(BaseModel):
+    iban: str
+
+
+@pytest.mark.parametrize(
+    "item",
+    [Payout, lambda iban: Transfer(iban=iban), lambda iban: [Payout(iban)], lambda iban: {"to": Transfer(iban=iban)}],
+    ids=["dataclass", "model", "in a list", "in a dictionary"],
+)
+def test_a_loop_over_a_query_of_records_skips_none(service, kit, item):
+    def code(step):
+        for iban in [one for one in "abc" if one not in service.done]:
+            current[:] = iban
+            step.run("pay", lambda _item: service.flows.do(*current), item(iban))
+            step.sleep("pause", 1)
+
+    current = []
+    service.start(code)
+    kit.run_for(10)
+    assert (service.state, service.done) == ("failed", ["a"])
+
+
+def test_the_fields_of_records_are_not_compared_with_the_hashes_of_an_earlier_release(service):
+    def code(step):
+        for iban in "abc":
+            step.run("pay", len, [Payout(iban), iban])
+        step.wait_for("go")
+
+    service.start(code)
+    service.edit({"$unset": {f"steps.{at}.{name}": "" for at in range(3) for name in ("argument_keys", "runner")}})
+    service.signal("go")
+    assert service.state == "succeeded"
+
+
+@dataclass
+class Request:
+    messages: list
+
+
+@pytest.mark.parametrize("request_of", [list, lambda messages: {"messages": messages}, Request])
+def test_a_conversation_may_begin_with_the_date(service, kit, request_of):
+    def code(step):
+        messages = [{"role": "system", "content": f"Today is {kit.now.date()}."}]
+        for _ in range(3):
+            messages += [step.run("model", bool, request_of(messages)), step.wait_for("answer")]
+
+    service.start(code)
+    for _ in range(3):
+        kit.run_for("25h")
+        service.signal("answer", "yes")
+    assert service.state == "succeeded"
+
+
+@pytest.mark.parametrize("fails", [False, True], ids=["changed", "misplaced"])
+def test_accepted_arguments_are_ignored_from_then_on(service, kit, fails):
+    def code(items, step):
+        for item in items:
+            service.do(step, "mail", item)
+            if not fails:
+                step.sleep("pause", 10)
+        step.sleep("rest", 10)
+
+    service.flows.broken.add("b")
+    service.start(partial(code, "abcd"))
+    service.flows.broken.clear()
+    service.release(partial(code, "bbcd" if fails else "xbcd"))
+    go_on(service, kit) if fails else kit.run_for(20)
+    assert "step-arguments-changed" in service.error
+    service.change("retry", accept_changes=True)
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", list("abcd"))
+
+
+# Parallel steps
+
+
+async def by_as_completed(branches):
+    return [await one for one in asyncio.as_completed(branches)]
+
+
+async def by_wait(branches):
+    pending, order = set(branches), []
+    while pending:
+        done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+        order.append(sorted(one.result() for one in done))
+    return order
+
+
+@pytest.mark.parametrize("race", [by_as_completed, by_wait])
+def test_parallel_steps_end_in_the_same_order_in_every_run(timed, race):
+    service = Service(timed, is_async=True)
+    orders = []
+
+    async def quote(delay, *, fails=False):
+        await asyncio.sleep(delay)
+        if fails:
+            raise OSError
+
+    async def code(step):
+        async def branch(name, pause, *delays, fails=False):
+            await asyncio.sleep(pause)
+            with suppress(OSError):
+                for delay in delays:
+                    await step.run(name, quote, delay, fails=fails)
+            return name
+
+        branches = [branch("slow", 0, 0.15), branch("late", 0.05, 0), branch("two steps", 0, 0.01, 0.01)]
+        branches += [branch("failing", 0, 0.1, fails=True), *(branch(f"tie {number}", 0, 0) for number in range(8))]
+        orders.append(await race(list(map(asyncio.create_task, branches))))
+        await step.wait_for("go")
+
+    service.start(code)
+    service.signal("go")
+    assert (service.state, orders[1:]) == ("succeeded", orders[:1])
+
+
+def test_a_step_that_ended_during_a_parallel_wait_still_ends_first(timed):
+    service = Service(timed, is_async=True)
+    winners = []
+
+    async def code(step):
+        async def branch(name, awaited):
+            await awaited
+            winners.append(name)
+
+        winners.clear()
+        await asyncio.gather(branch("wait", step.wait_for("go")), branch("step", service.do(step, "scan")))
+        await step.wait_for("end")
+
+    service.start(code)
+    service.signal("go")
+    service.signal("end")
+    assert (service.state, winners) == ("succeeded", ["step", "wait"])
+
+
+def test_a_removed_branch_delays_a_run_only_for_a_while(timed, monkeypatch):
+    monkeypatch.setattr("outbox_core.tasks.steps.endings._PATIENCE_S", 0.05)
+    service = Service(timed, is_async=True)
+    delays = count()
+
+    async def code(names, step):
+        await asyncio.gather(*(step.run(name, asyncio.sleep, 0.01 * next(delays)) for name in names))
+        await step.wait_for("go")
+
+    service.start(partial(code, "abc"))
+    service.release(partial(code, "c"))
+    service.signal("go")
+    assert service.state == "succeeded"
+
+
+# Undos
+
+
+def misnamed_undo(service, step):
+    step.add_undo("charge", service.flows.value.s())
+    service.do(step, "authorize")
+
+
+def test_an_undo_without_its_step_fails_in_the_kit(service):
+    service.start(partial(misnamed_undo, service))
+    assert (service.state, service.done) == ("failed", ["authorize"])
+    assert "undo-without-step:process" in service.error
+
+
+def test_an_undo_without_its_step_is_only_reported_elsewhere(flows):
+    service = Service(flows)
+    with pytest.warns(OutboxWarning, match="undo-without-step:process"):
+        service.start(partial(misnamed_undo, service))
+    assert service.done == ["authorize"]
