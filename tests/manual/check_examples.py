@@ -176,6 +176,17 @@ EXAMPLES = {
 
         render.delay()
     """),
+    "undo-without-step": example("""
+        @app.task
+        def refund(payment): ...
+
+        @app.task(bind=True)
+        def order(self):
+            self.step.add_undo("charge", refund.s())
+            self.step.run("authorize", str, "payment")
+
+        order.delay()
+    """),
     "receipt-arguments-changed": example(
         """
         @app.task(bind=True)

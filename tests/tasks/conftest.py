@@ -93,7 +93,7 @@ def cli(app):
 
     def run(*words, code=0):
         result = CliRunner().invoke(commands, words, obj=SimpleNamespace(app=app), catch_exceptions=False)
-        assert result.exit_code == code, result.output
+        assert code in {None, result.exit_code}, result.output
         return json.loads(result.stdout) if "--json" in words else result.output
 
     with pytest.MonkeyPatch.context() as patch:

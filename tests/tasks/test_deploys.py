@@ -129,7 +129,7 @@ def test_the_guide_releases_a_changed_workflow(deploy):
     shop = deploy()
     shop.use_default_limits()
     outbox = shop.app.outbox
-    first, patched = (code for code in examples_of("release-workflow.md") if "def process" in code)
+    first, versioned, patched = (code for code in examples_of("release-workflow.md") if "def process" in code)
     head = "install(app, durable=['tasks.*'])\n" + SERVICES
 
     def send(document, tenant):
@@ -153,10 +153,12 @@ def test_the_guide_releases_a_changed_workflow(deploy):
     outbox.signal(rejected.id, "review", value=False)
     outbox.signal(accepted.id, "review", value=False)
     wait_until(lambda: held() == {rejected.id, accepted.id})
-    accept = ["--tenant=acme", "--step=review", "--accept-changes", "--why=test", "--yes"]
+    accept = ["--tenant=acme", "--stopped", "--accept-changes", "--why=test", "--yes"]
     celery(shop, "outbox", "tasks", "run", *accept)
     assert accepted.get(30) == "billed"
 
+    release(shop, head + versioned)
+    assert "1 task checked; no problem" in celery(shop, "outbox", "tasks", "check", "--yes")
     release(shop, head + patched)
     assert "1 task checked; no problem" in celery(shop, "outbox", "tasks", "check", "--yes")
     shop.worker("-npatched")

@@ -163,7 +163,11 @@ class ReleaseDriver:
     def act(self, name, call, draw):
         """A draw of 0 does whatever the call needs in order to continue."""
         if call.state == "failed":
-            if call.is_refused and draw < 0.15:
+            if call.is_refused and draw < 0.15 and self.dice.random() < 0.5:
+                self.change(name, "retry", accept_changes=True)
+                self.write("accepted", call=name)
+                self.write("retried", call=name)
+            elif call.is_refused and draw < 0.15:
                 self.change(name, "retry", from_start=True)
                 self.write("restarted", call=name)
             elif draw < 0.5 and self.change(name, "retry"):

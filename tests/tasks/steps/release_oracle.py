@@ -34,8 +34,8 @@ class Call:
     `raised_beside_wait` are the steps whose failure the last run raised in one branch, before another branch began the
     open wait. Such a failure is stored, so the next run raises it before that wait, whatever its release.
 
-    A call `may_be_refused` if its last run had no open wait, and ended without reaching a finished step. It may have
-    gone past that step on another path, except in a "shortened" plan. There it `is_refused`, and must fail.
+    A call `may_be_refused` if its last run had no open wait, and left out a stored step. That step may be exempt,
+    except in a "shortened" plan. There the call `is_refused`, and must fail.
     """
 
     round: int = 0
@@ -44,7 +44,7 @@ class Call:
     begun: set = field(default_factory=set)
     finished: set = field(default_factory=set)
     ended: set = field(default_factory=set)
-    works: set = field(default_factory=set)
+    works: dict = field(default_factory=dict)
     sleep_ends: dict = field(default_factory=dict)
     answers: dict = field(default_factory=dict)
     new_paths: set = field(default_factory=set)
@@ -55,6 +55,7 @@ class Call:
     raised_beside_wait: set = field(default_factory=set)
     has_replay_raised_again: bool = False
     is_held: bool = False
+    is_accepted: bool = False
     may_be_refused: bool = False
     is_refused: bool = False
     state: str = "unfinished"
@@ -122,7 +123,7 @@ class Oracle:
     def accepted(self, call):
         one = self.calls[call]
         self.counts["accepted"] += 1
-        one.wait, one.is_held = None, False
+        one.wait, one.is_held, one.is_accepted, one.is_refused = None, False, True, False
         one.doubtful.clear()
 
     def checked(self, release, named, changed):
@@ -132,8 +133,9 @@ class Oracle:
             if call.wait is not None:
                 call.wait.named[release] = name in named
             if name in named:
-                self.require(call.wait or call.doubtful, name, "was named without an open wait")
-                may_name = self.may_hold(call, release) or call.has_replay_raised_again
+                self.require(call.begun, name, "was named without a step")
+                lacks_patch = release != NEW and False in call.answers.values()
+                may_name = self.may_hold(call, release) or call.has_replay_raised_again or lacks_patch
                 self.require(may_name, name, f"was named by the check of release {release}")
             call.has_replay_raised_again = False
 
@@ -279,7 +281,7 @@ class _JudgedRun:
         call, plan = self.call, self.oracle.plan
         is_early = call.wait is None and call.finished - self.reached and (is_replaced or not plan.allows_return)
         call.may_be_refused = bool(is_early) and self.oracle.may_hold(call, self.run.release)
-        call.is_refused = call.may_be_refused and plan.style == "shortened"
+        call.is_refused = call.may_be_refused and plan.style == "shortened" and not call.is_accepted
         self.depart("replace" if is_replaced else "return")
 
     def on_raised(self, key):
@@ -306,14 +308,16 @@ class _JudgedRun:
     def on_worked(self, key, in_branch, **_):
         self.begin(key, in_branch)
 
-    def on_finished(self, key, work, **_):
+    def on_finished(self, key, work, in_branch, **_):
         call = self.call
         self.require(key not in call.finished, f"ran {key} twice")
-        if work in call.works and self.oracle.plan.style != "unpatched":
-            self.require(call.has_changed_paths, f"repeated the work of {work} as {key}")
-            self.counts["excused: work repeated by code without the patch"] += 1
+        if self.oracle.plan.style == "unpatched":  # A changed condition or loop shifts the numbers of its steps.
+            work = (work[0], key[1])
+        if work in call.works:
+            self.require(call.is_accepted or call.works[work], f"repeated the work of {work} as {key}")
+            self.counts["excused: work repeated after an acceptance, or that of a branch"] += 1
         call.finished.add(key)
-        call.works.add(work)
+        call.works[work] = in_branch
         call.doubtful -= self.passed
 
     def on_passed(self, key, kind, in_branch, **_):
@@ -335,8 +339,9 @@ class _JudgedRun:
         call = self.call
         if kind not in WAITS:
             is_explained = in_branch or self.is_leaving or self.is_held or self.run.has("crashed") or self.may_forget
+            is_explained |= call.may_be_refused
             self.require(is_explained, f"stopped at {key} without a reason")
-        elif self.expected or self.is_held:
+        elif self.expected or self.is_held or call.may_be_refused:
             if in_branch and (self.expected is None or self.expected.beside_branches):
                 call.begun.add(key)
         elif call.wait and call.wait.key == key:
@@ -376,6 +381,8 @@ class _JudgedRun:
         call, release = self.call, self.run.release
         if check is Check.STEP_NOT_REACHED and self.oracle.may_hold(call, release):
             return
+        if check is Check.WORKFLOW_CHANGED and not call.wait and call.begun - self.reached:
+            call.may_be_refused = self.oracle.may_hold(call, release)
         if check is Check.WORKFLOW_CHANGED and call.may_be_refused:
             return
         if check is not Check.WORKFLOW_CHANGED:

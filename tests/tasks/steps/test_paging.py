@@ -157,7 +157,7 @@ def test_a_conversation_is_not_read_again_for_each_paged_step(service, monkeypat
     service.start(code)
     read = []
     plain = arguments._plain
-    monkeypatch.setattr(arguments, "_plain", lambda value, depth: read.append(type(value)) or plain(value, depth))
+    monkeypatch.setattr(arguments, "_plain", lambda value, *rest: read.append(type(value)) or plain(value, *rest))
     service.signal("go")
     assert (service.state, read.count(list) < 15) == ("succeeded", True)
 
