@@ -145,6 +145,17 @@ def test_a_call_that_is_retried_at_once_does_not_wait_for_its_former_permit(by_k
     assert failed.successful()
 
 
+def test_a_call_that_an_operator_has_retried_starts_before_a_newer_one(by_key, cli):
+    failed = by_key.send("first", lambda _task: 1 / 0)
+    by_key.kit.run_for("1s")
+    by_key.starts.clear()
+    by_key.code["first"] = LASTING_A_DAY["sleep"]
+    cli("tasks", "retry", failed.id, "--why=a test")
+    by_key.send("second", LASTING_A_DAY["sleep"])
+    by_key.kit.run_for("1m")
+    assert list(by_key.starts) == ["first"]
+
+
 @pytest.mark.long
 def test_a_retry_with_another_key_frees_the_permit_at_once(by_key):
     def move(task):
