@@ -76,7 +76,7 @@ def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
     if running or not all(map(is_generated, unstored)):
         try:
             refused = checked.result(_REPLY_WAIT_S)
-        except TimeoutError:  # Ordinary tasks are revoked regardless, but a durable run may be any tenant's.
+        except (TimeoutError, OutboxError):  # Ordinary tasks are still revoked, but a durable run may be any tenant's.
             refused = {one: f"the run of task {one} is not ended, because MongoDB has not answered" for one in running}
     if not refused:
         return original(state, **options)
@@ -87,8 +87,8 @@ def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
 
 def _store_revocation(outbox: Outbox, task_ids: Sequence[str], checked: Future[dict[str, str]]) -> None:
     """Revoke the ids that at most one tenant has. Before that, `checked` gets the refusal of each of the others."""
-    store = outbox.store
     try:
+        store = outbox.store
         owners = find_owners(store, outbox._rows_wait, task_ids)  # noqa: SLF001 - not public
         meant: list[Target] = []
         refused = {}
@@ -102,6 +102,8 @@ def _store_revocation(outbox: Outbox, task_ids: Sequence[str], checked: Future[d
         revoke_early(store, [Target(task_id, None) for task_id, _ in meant], owners)
         revoke_targets(store, outbox.runtime, meant, terminate=False)
     except OutboxError as error:
+        if not checked.done():
+            checked.set_exception(error)
         _logger.warning("a revocation was not fully applied to durable tasks: %s", error)
 
 

@@ -1,6 +1,7 @@
 """Celery's `revoke` methods remember an unknown id, and no way to revoke reaches a tenant that was not meant."""
 
 import asyncio
+import time
 from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest import mock
@@ -11,7 +12,7 @@ from celery import Celery, chain, chord, group
 from celery.app.control import Control
 from celery.result import GroupResult
 
-from outbox_core import InvalidInputError
+from outbox_core import InvalidInputError, TransientError
 from outbox_core.engine.store.revocations import Revocations
 from outbox_core.tasks.running import revoking
 from outbox_core.tasks.running.stopping import end_lately_revoked
@@ -111,6 +112,19 @@ def test_a_worker_refuses_only_the_shared_id_of_a_command(shop):
     shop.kit.run_for("2m")
     assert "name the tenant" in reply["error"]
     assert (sorted(shop.shipped), handled) == (["acme", "globex"], [["other"]])
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_worker_answers_at_once_if_mongodb_fails(shop, monkeypatch, is_running):
+    monkeypatch.setattr(control, "_REPLY_WAIT_S", 5)
+    monkeypatch.setattr(control, "find_owners", mock.Mock(side_effect=TransientError("no primary")))
+    if is_running:
+        monkeypatch.setitem(control.worker_state.requests, ID, mock.Mock(spec=control.EffectRequest))
+    began = time.monotonic()
+    reply, handled = shop.receive([ID, "ordinary-1"])
+    assert time.monotonic() - began < 5
+    assert handled == [["ordinary-1"] if is_running else [ID, "ordinary-1"]]
+    assert not is_running or f"task {ID} is not ended" in reply["error"]
 
 
 @pytest.mark.parametrize("rival", ["finished", "unreached", "uncommitted", "unwritten"])
