@@ -70,7 +70,7 @@ def with_tenants(targets: Sequence[Target], owners: Owners) -> list[Target]:
     caller = current_tenant.get()
     meant = []
     for task_id, tenant_id in dict.fromkeys(targets):
-        found = owners.known[task_id]
+        found = owners.known.get(task_id, set())
         if tenant_id is not None:
             meant.append(Target(task_id, tenant_id))
         elif caller != DEFAULT_TENANT and caller in found:
@@ -79,9 +79,12 @@ def with_tenants(targets: Sequence[Target], owners: Owners) -> list[Target]:
             meant.append(Target(task_id, caller))  # Its call may be uncommitted.
             meant += [Target(task_id, DEFAULT_TENANT)] if DEFAULT_TENANT in found else []
         elif len(found) > 1:
-            raise InvalidInputError(
-                f"several tenants have a task {task_id}; name the tenant, as in outbox.revoke({task_id!r}, tenant=...)"
-            )
+            raise InvalidInputError(shared_id_text(task_id))
         else:
             meant.append(Target(task_id, next(iter(found), None)))
     return meant
+
+
+def shared_id_text(task_id: str) -> str:
+    """Return why an id that several tenants have is not revoked."""
+    return f"several tenants have a task {task_id}; name the tenant, as in outbox.revoke({task_id!r}, tenant=...)"

@@ -18,11 +18,10 @@ from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.errors import InvalidInputError, OutboxError
+from outbox_core.errors import OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
 from outbox_core.operations.tasks.lookup import rows_by_id
-from outbox_core.tasks.running.owners import Target, find_owners, is_generated, with_tenants
-from outbox_core.tasks.running.revoking import revoke_early
+from outbox_core.tasks.running.owners import Target, find_owners, is_generated, shared_id_text
 from outbox_core.tasks.running.stopping import revoke_targets, valid_task_ids
 from outbox_core.tasks.sending.notices import STORED, STORED_IDS
 from outbox_core.tasks.task import is_durable
@@ -88,19 +87,13 @@ def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
 def _store_revocation(outbox: Outbox, task_ids: Sequence[str], checked: Future[dict[str, str]]) -> None:
     """Revoke the ids that at most one tenant has. Before that, `checked` gets the refusal of each of the others."""
     try:
-        store = outbox.store
-        owners = find_owners(store, outbox._rows_wait, task_ids)  # noqa: SLF001 - not public
-        meant: list[Target] = []
-        refused = {}
-        for task_id in task_ids:
-            try:
-                meant += with_tenants([Target(task_id, None)], owners)
-            except InvalidInputError as error:
-                _logger.warning("a revocation is refused: %s", error)
-                refused[task_id] = str(error)
+        owners = find_owners(outbox.store, outbox._rows_wait, task_ids)  # noqa: SLF001 - not public
+        refused = {one: shared_id_text(one) for one in task_ids if len(owners.known[one]) > 1}
+        for text in refused.values():
+            _logger.warning("a revocation is refused: %s", text)
         checked.set_result(refused)
-        revoke_early(store, [Target(task_id, None) for task_id, _ in meant], owners)
-        revoke_targets(store, outbox.runtime, meant, terminate=False)
+        targets = [Target(one, None) for one in task_ids if one not in refused]
+        revoke_targets(outbox.store, outbox.runtime, targets, owners, early=True)
     except OutboxError as error:
         if not checked.done():
             checked.set_exception(error)
