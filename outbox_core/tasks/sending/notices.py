@@ -32,7 +32,7 @@ _logger = logging.getLogger("outbox.run")
 STORED = "outbox_stored"
 """The argument of a `revoke` command which says that its sender has stored the revocation."""
 
-STORED_IDS = "outbox_of_one_tenant"
+STORED_IDS = "outbox_of_one_tenant"  # Under another name, workers of 0.9.0 would revoke these ids in every tenant.
 """The argument of a `revoke` command that lists the ids which a worker needs to revoke only as ordinary tasks."""
 
 
