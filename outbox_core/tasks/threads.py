@@ -70,7 +70,7 @@ def _has_met_named_run(own: Origin) -> bool:
 def check_thread_lookup(checks: Checks, task_id: object, tenant: object) -> None:
     """Like `check_thread_tenant`, before a call is found by its id. A random id has one call, whatever its tenant."""
     if tenant is None and not RANDOM_UUID.fullmatch(str(task_id)):
-        check_thread_tenant(checks, "", "A call is named by a chosen id")
+        check_thread_tenant(checks, "", "A task_id is looked up")
 
 
 def _has_run(any_task: Any) -> bool:
