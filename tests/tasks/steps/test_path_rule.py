@@ -526,7 +526,7 @@ def test_a_step_that_ended_during_a_parallel_wait_still_ends_first(timed):
 
 
 def test_a_removed_branch_delays_a_run_only_for_a_while(timed, monkeypatch):
-    monkeypatch.setattr("outbox_core.tasks.steps.endings._PATIENCE_S", 0.05)
+    monkeypatch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 0.05)
     service = Service(timed, is_async=True)
     delays = count()
 
@@ -538,6 +538,52 @@ def test_a_removed_branch_delays_a_run_only_for_a_while(timed, monkeypatch):
     service.release(partial(code, "c"))
     service.signal("go")
     assert service.state == "succeeded"
+
+
+async def side_by_side(*functions):
+    await asyncio.gather(*(function() for function in functions))
+
+
+async def in_one_branch(*functions):
+    for function in functions:
+        await asyncio.create_task(function())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("in_branches", [side_by_side, in_one_branch])
+def test_a_retry_does_not_repeat_a_renamed_step_of_a_branch(timed, kit, monkeypatch, in_branches):
+    monkeypatch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 0.5)
+    service = Service(timed, is_async=True)
+
+    async def code(name, step):
+        await in_branches(*(partial(service.do, step, one) for one in (name, "mail", "ship")))
+
+    start(service, "failure", partial(code, "charge"))
+    service.release(partial(code, "pay"))
+    go_on(service, kit)
+    assert (service.state, "pay" in service.done) == ("failed", False)
+    service.release(partial(code, "charge"))
+    go_on(service, kit)
+    assert (service.state, sorted(service.done)) == ("succeeded", ["charge", "mail", "ship"])
+
+
+def test_a_failed_step_may_hold_the_semaphore_that_a_finished_one_needs(timed, kit, monkeypatch):
+    monkeypatch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 60)
+    service = Service(timed, is_async=True, allow="handled-step-retried")
+
+    async def code(step):
+        semaphore = asyncio.Semaphore()
+
+        async def do(name):
+            async with asyncio.timeout(30), semaphore:
+                await service.do(step, name)
+
+        for error in filter(None, await asyncio.gather(do("ship"), do("bill"), return_exceptions=True)):
+            raise error
+
+    start(service, "failure", code)
+    go_on(service, kit)
+    assert (service.state, service.done) == ("succeeded", ["bill", "ship"])
 
 
 # Undos

@@ -130,7 +130,7 @@ class History:
 
     # The workflow
 
-    def run_workflow(self, steps, name):
+    def run_workflow(self, steps, name):  # noqa: C901 - its functions share the run's state
         call = self.calls[name]
         is_declared = bool(self.task.outbox_versions) and not self.is_checking
         self.require(steps.version == (call.version or max(self.release)), f"{name} has changed its version")
@@ -265,7 +265,9 @@ class History:
         for _ in range(30):
             if not (row := self.rows().get(name)):
                 return
-            self.help_along(name, row, **({"accept_changes": True} if call.is_accepted and name in self.stopped() else {}))
+            self.help_along(
+                name, row, **({"accept_changes": True} if call.is_accepted and name in self.stopped() else {})
+            )
             self.work(700)
         self.require(condition=False, rule=f"{name} cannot be continued: {row}")
 

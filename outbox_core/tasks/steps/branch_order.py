@@ -1,7 +1,8 @@
-"""Let the steps of parallel asyncio branches end in the order of their positions, which is the same in every run.
+"""Keep the steps of parallel asyncio branches in the order of earlier runs.
 
-A finished step returns at once, so `as_completed` and `asyncio.wait` would otherwise have another winner in a later
-run.
+They end in the order of their positions. A finished step returns at once, so `as_completed` and `asyncio.wait` would
+otherwise have another winner in a later run. A new step begins after the finished ones, because it may be one of them
+under a new name.
 """
 
 from __future__ import annotations
@@ -11,29 +12,35 @@ import heapq
 import math
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.engine.run.branches import current_branches
+from outbox_core.engine.workflows.paths import place_of_step
 from outbox_core.engine.workflows.steps import BRANCH
 from outbox_core.tasks.steps.gate import WAITS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from outbox_core.engine.workflows.steps import StepKey, StepKind
+    from outbox_core.engine.workflows.steps import StepKey, StepKind, StoredStep
     from outbox_core.tasks.steps.gate import RunGate
+    from outbox_core.tasks.steps.path_checks import PathChecks
     from outbox_core.tasks.steps.table import StepTable
 
 _GAP = 8
 """The iterations of the event loop between two endings, in which the code that awaits the first one sees it."""
-_POLL_S = 0.001
+_POLL_S = 0.005
+_GRACE_S = 0.1
 _PATIENCE_S = 5
 """How long a run waits for a branch to reach an earlier step. The branch may sleep first, but it may also be gone."""
 
 
-class Endings:
+class BranchOrder:
     """Lets one step end at a time. It uses callbacks, because an asyncio task would count as a branch of the run."""
 
-    def __init__(self, gate: RunGate, table: StepTable) -> None:
+    def __init__(self, gate: RunGate, table: StepTable, checks: PathChecks) -> None:
         self._gate = gate
         self._table = table
+        self._checks = checks
         self._loop: asyncio.AbstractEventLoop | None = None
         self._working: set[StepKey] = set()
         self._ready: list[tuple[int, StepKey, asyncio.Future[None]]] = []
@@ -44,12 +51,18 @@ class Endings:
         """No step before this position is still to end."""
         self._is_scheduled = False
         self._patient_until = math.inf
+        self._beginning: list[asyncio.Task[Any] | None] = []
+        """The branches whose new steps wait for the finished ones."""
+        self._polling = asyncio.Lock()
+        self._has_waited = False
 
     async def in_order(self, key: StepKey, kind: StepKind, step: Callable[[], Awaitable[Any]]) -> Any:
         """Await a step, and return its value or raise its error when its turn has come."""
         self._loop = self._loop or asyncio.get_running_loop()
         if self._loop is not asyncio.get_running_loop():
             return await step()
+        if self._finished_step_before(key):
+            await self._begin_last(self._loop, key)
         if kind not in WAITS:
             self._working.add(key)
         try:
@@ -62,6 +75,35 @@ class Endings:
             return value
         finally:
             self._working.discard(key)
+
+    def _finished_step_before(self, key: StepKey) -> StoredStep | None:
+        """Return a finished step that the run has not met, if no run has reached the step `key`."""
+        gate, path = self._gate, self._table.path
+        if self._has_waited or path.may_skip or gate.stopped or gate.refusal or gate.is_closed:
+            return None
+        with gate.lock:
+            is_new = not (key in self._table.steps or path.may_repeat(place_of_step(*key)))
+            return path.step_ahead(key) if is_new and self._checks.may_begin_new_step() else None
+
+    async def _begin_last(self, loop: asyncio.AbstractEventLoop, key: StepKey) -> None:
+        """Wait until the run has met the finished steps. Stop it if no branch is left that could meet them."""
+        branch = asyncio.current_task()
+        self._beginning.append(branch)
+        try:
+            async with self._polling:
+                deadline = loop.time() + _PATIENCE_S
+                while (step := self._finished_step_before(key)) and loop.time() < deadline:
+                    if self._is_scheduled:  # A branch that waits for its turn may go on to that step.
+                        deadline = max(deadline, loop.time() + _GRACE_S)
+                    await asyncio.sleep(_POLL_S)
+                if step is not None:
+                    self._has_waited = True
+                    branches = current_branches.get()
+                    if branches is not None and not branches.has_others(*self._beginning):
+                        with self._gate.lock:
+                            self._checks.stop(Check.WORKFLOW_CHANGED, f"it reached {place_of_step(*key)}", step)
+        finally:
+            self._beginning.remove(branch)
 
     def _turn(self, loop: asyncio.AbstractEventLoop, key: StepKey) -> asyncio.Future[None]:
         turn: asyncio.Future[None] = loop.create_future()
@@ -80,7 +122,7 @@ class Endings:
         if after:
             loop.call_soon(self._end_next, loop, after - 1)
             return
-        if self._ready and self._is_first(self._ready[0][0], loop.time()):
+        if self._ready and self._is_first(*self._ready[0][:2], loop.time()):
             turn = heapq.heappop(self._ready)[2]
         elif self._waits:
             turn = self._waits.pop(0)
@@ -93,7 +135,7 @@ class Endings:
         if self._is_scheduled:
             self._end_next(loop, _GAP)
 
-    def _is_first(self, position: int, now: float) -> bool:
+    def _is_first(self, position: int, own: StepKey, now: float) -> bool:
         """Return whether no earlier step is still being stored, or still to be reached by its branch."""
         table = self._table
         while self._position < position and not (self._gate.stopped or self._gate.is_closed):
@@ -101,6 +143,8 @@ class Endings:
             if key in self._working:
                 return False
             if key and table.path.must_meet(key) and table.steps[key].runner == BRANCH:
+                if table.path.may_repeat(place_of_step(*own)):  # It first ended sooner, and may hold a semaphore.
+                    return True
                 self._patient_until = min(self._patient_until, now + _PATIENCE_S)
                 if now < self._patient_until:
                     return False
