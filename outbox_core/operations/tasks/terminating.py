@@ -145,7 +145,7 @@ def _with_ending_chords(tenant: TenantStore, by_chord: Mapping[str, StoredEffect
 
 def _stop_loops(reader: TaskReader, scan: TaskScan, rows: Sequence[StoredEffect]) -> set[str]:
     """Have further calls like these stored as revoked, and return the keys. They must be sure to match the filter."""
-    if reader.search or scan.queues or scan.step or scan.error or TaskState.WAITING not in scan.states:
+    if reader.search or scan.queues or scan.is_by_progress or scan.error or TaskState.WAITING not in scan.states:
         return set()
     keys = set()
     for row in rows:

@@ -72,7 +72,7 @@ def scheduled_since(reader: TaskReader, scan: TaskScan, as_of: datetime, size: i
 
 
 def _may_select_new_calls(scan: TaskScan) -> bool:
-    if TASK not in scan.kinds or scan.name == STORE_CALLS or scan.step is not None or scan.blocked:
+    if TASK not in scan.kinds or scan.name == STORE_CALLS or scan.is_by_progress or scan.blocked:
         return False
     return not _FIRST_STATES.isdisjoint(scan.states)
 
