@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.output.polling import OutputPoller
     from outbox_core.tasks.parameters import KnownParameters
     from outbox_core.tasks.periodic.stored import TaskScheduleStore
-    from outbox_core.tasks.scan import CountsBySubscription, ErrorCount, ScanExtent, TaskPosition, TaskScan
+    from outbox_core.tasks.scan import CountsBySubscription, ErrorCount, PathCount, ScanExtent, TaskPosition, TaskScan
 
     IdsByTenant = Mapping[str, Collection[str]]
 
@@ -501,6 +501,9 @@ class Search(Protocol):
 
     def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
         """Return the largest groups of the failed and retrying tasks that match. Patterns are not applied."""
+
+    def count_paths(self, scan: TaskScan, names: Sequence[str] = ()) -> Sequence[PathCount]:
+        """Count the matches of a scan of started tasks as of one moment, only of these names if any are given."""
 
     def last_errors(self, effect_ids: Sequence[str]) -> Sequence[tuple[str, str]]:
         """Return the id and the unmasked error of each of these effects that has one, in their order."""

@@ -144,8 +144,8 @@ class AdministeredEffects(EffectStore, Protocol):
     ) -> frozenset[str]:
         """Make pending effects due, unless they already are. Otherwise like `cancel_many`.
 
-        A request to `accept_changes` instead applies to the tasks with an open wait that are pending, paused or
-        blocked. They lose that wait, become due and keep their state.
+        A request to `accept_changes` instead applies to the started tasks that are pending, paused or
+        blocked. They lose their open wait, become due and keep their state.
         """
 
     def end_wait(self, transaction: Transaction, task: StoredEffect, position: str, request: OperatorRequest) -> bool:

@@ -23,7 +23,7 @@ class OperatorRequest:
 
     A replay `from_start` forgets a task's steps. One `from_step` forgets those at `step_positions`.
     `despite` names steps that have followed an error. `accepted` has the id and claim of each task that it covers.
-    With `accept_changes`, a task that is made due loses its open wait.
+    With `accept_changes`, a task that is made due or retried loses its open wait, and may leave its path.
     `terminate` and `without_undo` say how a task is stopped, and also apply to the tasks that it waits for.
     """
 
@@ -42,6 +42,8 @@ class OperatorRequest:
     """Whether a worker pauses a subscription because its endpoint is gone."""
     despite: tuple[str, ...] = ()
     accepted: tuple[tuple[str, str], ...] = ()
+    called: tuple[str, ...] = ()
+    """The effect ids of the failed tasks that run again with the retried ones. `accept_changes` covers them too."""
     kept_pages: Ranges = ()
     """What remains of the task's pages without the steps at `step_positions`."""
 

@@ -283,7 +283,7 @@ def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
     for step in found.steps[-shown:]:
         result = step.failure or " ".join(filter(None, (step.note, step.value)))
         took = "" if step.duration is None else f", in {span(step.duration)}"
-        kind = f"{step.kind}, not reached by the last run" if step.is_unreached else step.kind
+        kind = f"{step.kind}, which a run need not meet" if step.is_unreached else step.kind
         yield f"  {step.label} ({kind}) at {moment(step.at)}{took}" + (f": {result}" if result else "")
     if found.skipped_wait:
         yield f"skipped wait: a run took another path, and did not return to {found.skipped_wait!r}"

@@ -211,6 +211,7 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         ("undo", detail.undo_status),
         ("raised at", "" if task.error_at == UNKNOWN_PLACE else task.error_at),
         ("progress", task.progress),
+        ("version", str(task.version or "")),
         ("result", detail.result),
         ("batch", task.batch),
         ("event", task.event_id),

@@ -32,6 +32,7 @@ _ROUTES = {
     "/members": workflow_pages.MembersPage,
     "/errors": task_pages.ErrorsPage,
     "/workflows": task_pages.WorkflowsPage,
+    "/versions": task_pages.VersionsPage,
     "/workers": task_pages.WorkersPage,
     "/schedules": schedule_pages.SchedulesPage,
     "/schedule": schedule_pages.SchedulePage,

@@ -50,7 +50,7 @@ _TASKS_DONE = {
     "retry": "retried",
     "run": "made due",
     "end-wait": "woken",
-    "accept": "resumed, and allowed to skip the wait",
+    "accept": "continued with their changes",
     "cancel": "cancelled",
     "terminate": "terminated",
     "again": "called again",
@@ -287,6 +287,7 @@ class ActionPage(FormPage):
         options = {"rate": require_rate(self.number("rate", DEFAULT_RATE)), **self.filters("as_of")}
         if verb == "retry":
             options |= {"from_start": bool(self.given("from_start")), "from_step": self.given("from_step") or None}
+            options["accept_changes"] = bool(self.given("accept_changes"))
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = change(**request, **options, progress=partial(setattr, job, "report"), stopping=job.stopping)

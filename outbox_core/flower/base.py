@@ -371,6 +371,9 @@ class Page(BaseHandler):
         task_ids = [terms.pop("id")] if "id" in terms else terms.pop("row", "").split()
         terms["tags"] = tags_in(terms.pop("tag", ""))
         terms["top"] = bool(terms.get("top"))
+        terms["stopped"] = bool(terms.get("stopped"))
+        if "version" in terms:
+            terms["version"] = self.number("version", 0)
         # The outbox knows that name only after a worker has reported it, or a call has been stored under it.
         if terms.get("queue") == self.queue_name("") and not self.outbox.store.workers.default_queues():
             terms["queue"] = ""

@@ -36,7 +36,7 @@ _PRECISE_BELOW = 10
 _COLORS = {
     **dict.fromkeys(("active", "succeeded", "answered"), "success"),
     **dict.fromkeys(("overdue", "failing", "broken", "failed", "refused"), "danger"),
-    **dict.fromkeys(("paused", "retrying", "held", CHANGED, CONTINUED, "caught", "skipped", "not reached"), "warning"),
+    **dict.fromkeys(("paused", "retrying", "held", CHANGED, CONTINUED, "caught", "skipped", "not required"), "warning"),
     "running": "info",
 }
 

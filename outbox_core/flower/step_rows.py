@@ -136,7 +136,7 @@ def _open(entry: StepEntry, task: StoredTask) -> Step:
 
 def _off_path(effect: StoredEffect) -> dict[str, str]:
     """Return the states of the steps to which the latest run did not return, by position."""
-    states = dict.fromkeys(effect.unreached_steps, "not reached")
+    states = dict.fromkeys(effect.unreached_steps, "not required")
     for position, entry in effect.steps.items():
         if effect.skipped_wait and step_label(entry.name, entry.number) == effect.skipped_wait:
             states[position] = "skipped"

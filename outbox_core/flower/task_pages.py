@@ -42,10 +42,11 @@ if TYPE_CHECKING:
 _ERROR_FILTERS = (
     "tenant", "name", "queue", "since", "error", "error_at", "kind", "subscription", "event", "tag", "top",
 )  # fmt: skip
-TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search", "step", "row")
+TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search", "step", "version", "patch", "stopped", "row")
 _COLUMNS = (*COUNTED, "runs", "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
 _TOP = 6
 _SIGNALS = 200
+_VERSIONS = 500
 
 
 class _TaskViewPage(Page):
@@ -247,6 +248,17 @@ class WorkflowsPage(_TaskViewPage):
             "names": sorted(name for name in durable if not is_built_in(name)),
             "refresh": 0 if is_costly or self.given("after") else self.auto_refresh,
         }
+
+
+class VersionsPage(_TaskViewPage):
+    """The number of calls that need each version and each patch."""
+
+    template = section = "versions"
+
+    def _variables(self) -> dict[str, Any]:
+        filters = self.filters("tenant", "name")
+        found = self.count(("versions", *filters.items()), self.find_tasks(filters).versions)
+        return {"found": found, "shown": _VERSIONS}
 
 
 def _by_root(page: WorkflowPage) -> dict[str, ListedWorkflow]:

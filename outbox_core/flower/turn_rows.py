@@ -13,7 +13,17 @@ from outbox_core.operations.tasks.workflow.turns import by_turn, name_pattern, t
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_BY_URGENCY = ("failed", "retrying", "held", "running", "suspended", "not finished", "skipped", "not reached", "caught")
+_BY_URGENCY = (
+    "failed",
+    "retrying",
+    "held",
+    "running",
+    "suspended",
+    "not finished",
+    "skipped",
+    "not required",
+    "caught",
+)
 _SETTLED = ("succeeded", "caught")
 
 

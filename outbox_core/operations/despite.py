@@ -44,6 +44,8 @@ class RetryReview:
         # A retry from a step cancels the failed calls.
         tasks = [task] if forgotten else [task, *failed_calls(store, task)]
         self._tasks = [with_paged_steps(store, one) for one in tasks]
+        self.called = [one.effect_id for one in tasks[1:]]
+        """The failed tasks that run again with it."""
         self._open: list[_Finding] = []
         self.accepted: list[StoredEffect] = []
         """The tasks of which the operator has named every such step."""

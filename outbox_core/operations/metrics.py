@@ -21,6 +21,7 @@ from outbox_core.errors import OutboxError
 from outbox_core.operations.overview import with_figure
 from outbox_core.operations.task_families import task_families
 from outbox_core.operations.tasks.summary import task_metrics
+from outbox_core.operations.tasks.versions import Versions, exported_versions
 from outbox_core.telemetry.meters import REST, Alarm, Count
 
 if TYPE_CHECKING:
@@ -267,7 +268,9 @@ def exported(outbox: OperatorMethods, top: int) -> Overview:
 
     def read_tasks() -> TaskMetrics:
         default_queue = only_default_queue(outbox.store.workers) if outbox.settings.uses_mongo else ""
-        return task_metrics(outbox.main_database.metrics, default_queue)
+        tasks = task_metrics(outbox.main_database.metrics, default_queue)
+        found = exported_versions(outbox.store) if outbox.settings.uses_mongo else Versions()
+        return replace(tasks, versions=found.versions, patches=found.patches)
 
     overview = with_figure(outbox.overview(top), "tasks", read_tasks)
     if not outbox.settings.uses_mongo:

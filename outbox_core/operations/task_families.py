@@ -52,6 +52,22 @@ def task_families(tasks: TaskMetrics) -> Iterator[Metric]:
         yield _histograms(f"{prefix}_wait_seconds", "Time from a task's due time to its start", label, waits)
         durations = {key: ended.run for key, ended in runs.items()}
         yield _histograms(f"{prefix}_run_seconds", "Duration of a task's run", label, durations)
+    yield from _version_families(tasks)
+
+
+def _version_families(tasks: TaskMetrics) -> Iterator[Metric]:
+    labels = ("name", "version")
+    calls = GaugeMetricFamily("outbox_version_tasks", "Unfinished and failed calls that need a version.", labels=labels)
+    workers = GaugeMetricFamily("outbox_version_workers", "Live workers that have a version.", labels=labels)
+    old = GaugeMetricFamily(
+        "outbox_old_path_tasks", "Unfinished and failed calls for which a patch is false.", labels=("name", "patch")
+    )
+    for name, version, count, live in tasks.versions:
+        calls.add_metric((name, str(version)), count)
+        workers.add_metric((name, str(version)), live)
+    for name, patch, _true, false, _unasked in tasks.patches:
+        old.add_metric((name, patch), false)
+    yield from (calls, workers, old)
 
 
 def _histograms(name: str, documentation: str, label: str, histograms: Mapping[str, Histogram]) -> Metric:

@@ -153,3 +153,7 @@ class TaskMetrics:
     runs: Mapping[Series, Runs] = field(default_factory=dict)
     exact: bool = True
     """False if the count of stored tasks stopped early, so that a zero means nothing."""
+    versions: Sequence[tuple[str, int, int, int]] = ()
+    """A task's name, a version, the calls that need it, and the live workers that have it."""
+    patches: Sequence[tuple[str, str, int, int, int]] = ()
+    """A task's name, a patch, and the calls whose answer is true, false and not stored."""

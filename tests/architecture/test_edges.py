@@ -244,7 +244,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     assert port_methods(Search) == (  # Reads only.
         *("subscribed_tasks", "matches", "count_by_subscription", "recent_launches"),
         *("extent", "candidates", "tasks", "count_tasks", "tasks_with_id", "started"),
-        *("count_errors", "last_errors", "error_classes", "heads", "locate", "owners"),
+        *("count_errors", "count_paths", "last_errors", "error_classes", "heads", "locate", "owners"),
     )
     assert port_methods(EventFeed) == ("counters", "horizons", "entries", "staged")  # Reads only.
     # Celery finds a result by its task's id alone.

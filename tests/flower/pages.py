@@ -18,7 +18,18 @@ from tornado.netutil import bind_sockets
 from tests.waiting import wait_until
 
 EVENT_PAGES = ["/events", "/dead", "/subscriptions", "/consumers"]
-LISTS = ["", "/tasks", "/errors", "/workflows", "/workers", "/schedules", "/limits", "/pauses", *EVENT_PAGES]
+LISTS = [
+    "",
+    "/tasks",
+    "/errors",
+    "/workflows",
+    "/versions",
+    "/workers",
+    "/schedules",
+    "/limits",
+    "/pauses",
+    *EVENT_PAGES,
+]
 PAGES = [*LISTS, "/progress", "/action?do=replay-all", "/action?do=retry-tasks"]
 BASIC = {"basic_auth": ["ann:pass:word"]}
 TOKEN = "a" * 32

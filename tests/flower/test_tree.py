@@ -214,7 +214,7 @@ def test_a_skipped_wait_and_the_steps_that_were_not_reached_are_marked(app, kit,
     client = flower()
     assert "A run skipped the wait review," in text_of(loaded(client, PAGE))
     assert [row.partition(" the last run")[0] for row in tree(client)[1:3]] == [
-        '  ask run not reached "ask"',
+        '  ask run not required "ask" a run need not meet this step',
         "  review wait_for skipped",
     ]
 

@@ -87,13 +87,13 @@ def test_an_operator_accepts_the_changes_of_a_held_task(page, documents):
     expect(page.get_by_label("Reasons")).to_contain_text(reasons)
     page.get_by_role("link", name="Accept changes").click()
     look(page, "accept")
-    confirm(page, "1 resumed, and allowed to skip the wait.")
+    confirm(page, "1 continued with their changes.")
     documents.kit.drain_and_run_all()
     page.get_by_role("link", name="Continue").click()
     look(page, "accepted")
     expect(page.locator("header .badge")).to_have_text("succeeded")
-    expect(row(page, "Workflow", "allowed to skip its wait by ann")).to_contain_text("asked by support")
-    expect(row(page, "Workflow", "ask run")).to_contain_text("not reached")
+    expect(row(page, "Workflow", "its changes accepted by ann")).to_contain_text("asked by support")
+    expect(row(page, "Workflow", "ask run")).to_contain_text("not required")
 
 
 @pytest.mark.parametrize("width", [360, 390])

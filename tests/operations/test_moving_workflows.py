@@ -72,7 +72,7 @@ def test_accepting_changes_continues_a_held_task_and_is_recorded(service):
     assert (service.state, service.done, detail.task.held_at) == ("succeeded", ["ask", "pay"], "")
     assert [step.is_unreached for step in detail.explanation.steps] == [True, False]
     for actions in (detail.explanation.asked, detail.explanation.row.asked):
-        assert sorted(action.what for action in actions) == ["made due", "resumed, and allowed to skip its wait"]
+        assert sorted(action.what for action in actions) == ["continued, with its changes accepted", "made due"]
 
 
 def test_after_accepting_changes_a_task_that_comes_to_its_wait_waits_again(service):
@@ -158,8 +158,8 @@ def test_accepting_changes_changes_each_task_once(service):
     assert (report.settled, report.seen) == (3, 3)
 
 
-@pytest.mark.parametrize("action", ["retry", "cancel", "again"])
-def test_only_run_accepts_changes(service, action):
+@pytest.mark.parametrize("action", ["cancel", "again"])
+def test_only_run_and_retry_accept_changes(service, action):
     service.start(partial(reviewed, service))
     with pytest.raises(InvalidInputError, match="accept_changes: applies only"):
         service.change(action, accept_changes=True)
@@ -236,7 +236,7 @@ def test_the_commands_say_why_a_task_is_held_and_how_to_continue_it(service, cli
     assert "signal 'review', but its run reached step 'pay'" in printed(cli, "tasks", "list")
     assert "1 task made due" in cli("tasks", "run", "--step", "review", "--accept-changes", "--why", "a test", "--yes")
     service.flows.work()
-    assert "resumed, and allowed to skip its wait" in printed(cli, "tasks", "show", "one")
+    assert "continued, with its changes accepted" in printed(cli, "tasks", "show", "one")
 
 
 def test_show_has_the_skipped_wait_the_unreached_steps_and_the_patches(flows, cli):
@@ -247,7 +247,7 @@ def test_show_has_the_skipped_wait_the_unreached_steps_and_the_patches(flows, cl
     detail = cli("tasks", "show", "one", "--json")["detail"]
     assert (detail["skipped_wait"], detail["patches"]) == ("review", {"limit": False})
     text = printed(cli, "tasks", "show", "one")
-    for part in ("did not return to 'review'", "ask (run, not reached by the last run)", "limit: False, the old path"):
+    for part in ("did not return to 'review'", "ask (run, which a run need not meet)", "limit: False, the old path"):
         assert part in text
 
 

@@ -255,7 +255,7 @@ class StepSummary:
 
     `value` is redacted JSON, which may be cut. It is "" if the step has none, if it is not stored as JSON, or if the
     call has `argsrepr` or `kwargsrepr`. Steps that an earlier release stored have no `duration`.
-    A step `is_unreached` if the task's last complete run did not reach it. `note` says what the value of a
+    A step `is_unreached` if a run need not meet it again. `note` says what the value of a
     `receive`, a reply or a start is, such as "signal 'add'".
     """
 

@@ -15,7 +15,7 @@ from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.despite import RetryReview, despite_flags
 from outbox_core.operations.explain.history import held_text, moment, span, wait_text
 from outbox_core.operations.explain.steps import describe_signals, describe_wait
-from outbox_core.operations.tasks.model import stored_task
+from outbox_core.operations.tasks.model import error_text, is_stopped, stored_task
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.states import TaskState
 
@@ -117,6 +117,9 @@ def own_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
         yield "it was revoked and will not run; the next worker that takes it cancels it"
     elif (wait := describe_wait(effect)) and wait.held_at:
         yield from _held_reasons(context, effect, wait)
+    elif is_stopped(effect):
+        yield f"it will fail unless another worker can run it: {one_line(error_text(effect, effect.last_error))}"
+        yield f"to follow the new code, use `{task_command('run', effect, '--accept-changes')}`"
     elif due and is_later and not _is_put_back(effect):
         yield _step_reason(effect) or _time_reason(effect, f"{moment(due)}, in {span(due - context.now)}")
     if effect.awaits_relay and effect.ordering_key and effect.is_unfinished and not effect.is_revoked:
@@ -159,14 +162,18 @@ def _held_reasons(context: ExplainContext, effect: StoredEffect, wait: WaitSumma
         yield f"if the task is meant to return early, add `{check_id}:{effect.name}` to `allow`"
     yield "if a query or the time decides whether it waits, put the test in a step, or use `self.step.now()`"
     yield f"to keep the wait, keep the old path with `self.step.patched`, or roll back the release; see {_GUIDE}"
-    yield f"to continue without the wait, use `{task_command('run', effect, '--accept-changes')}`"
+    yield f"to follow the new code, even past the wait, use `{task_command('run', effect, '--accept-changes')}`"
 
 
 def _refusal_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
     review = RetryReview(context.store, effect)
+    options = [despite_flags(review.missing)] if review.missing else []
     if review.missing:
         yield f"a retry needs --despite, because {review.problem}"
-        yield f"if a retry is still safe, use `{task_command('retry', effect, despite_flags(review.missing))}`"
+        yield f"if a retry is still safe, use `{task_command('retry', effect, *options)}`"
+    if is_stopped(effect):
+        yield f"its code has taken another path, so restore the old one before you retry it; see {_GUIDE}"
+        yield f"to follow the new code instead, use `{task_command('retry', effect, *options, '--accept-changes')}`"
 
 
 def task_command(action: str, effect: StoredEffect, *options: str) -> str:

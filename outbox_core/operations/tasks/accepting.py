@@ -1,4 +1,4 @@
-"""Run tasks now, and drop their open waits, so that they follow a changed workflow.
+"""Run tasks now, and let them leave their paths and open waits, so that they follow a changed workflow.
 
 A held task is claimed for a moment at each try, and the outcome of that run would store its wait again. So a claimed
 task is changed at the end of the command, when its run has ended.
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _PATIENCE_S = 10
 _POLL_S = 0.1
-_STILL_CLAIMED = "a worker has taken it, so it keeps its open wait; repeat the command when that run has ended"
+_STILL_CLAIMED = "a worker has taken it, so nothing was accepted; repeat the command when that run has ended"
 
 
 def _wait_of(row: StoredEffect) -> str:
@@ -33,7 +33,7 @@ def _wait_of(row: StoredEffect) -> str:
 
 
 class Accepter:
-    """One command. A task without an open wait is only made due."""
+    """One command. A task that has not started is only made due."""
 
     def __init__(self, store: Store, runtime: Runtime, request: OperatorRequest) -> None:
         self._store = store
@@ -65,7 +65,7 @@ class Accepter:
         changed: set[str] = set()
         for tenant_id, of_tenant in by_tenant(wanted).items():
             changed |= self._change_in(tenant_id, of_tenant)
-        missed = {row.effect_id: _wait_of(row) for row in wanted if row.open_wait and row.effect_id not in changed}
+        missed = {row.effect_id: _wait_of(row) for row in wanted if row.version and row.effect_id not in changed}
         for row in rows:
             self._missed.pop(row.effect_id, None)
         self._missed |= missed
@@ -76,8 +76,8 @@ class Accepter:
 
     def _change_in(self, tenant_id: str, rows: Sequence[StoredEffect]) -> frozenset[str]:
         run = partial(run_now, self._store.tenant(tenant_id), self._runtime)
-        accepted = run([row for row in rows if row.open_wait], self._request)
-        return accepted | run([row for row in rows if not row.open_wait], replace(self._request, accept_changes=False))
+        accepted = run([row for row in rows if row.version], self._request)
+        return accepted | run([row for row in rows if not row.version], replace(self._request, accept_changes=False))
 
     def remaining(self) -> SettleReport:
         """Report the tasks that are still claimed."""

@@ -13,6 +13,7 @@ from outbox_core.engine.model.states import LIVE, State
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments, with_calls
+from outbox_core.operations.tasks.model import is_stopped
 from outbox_core.operations.tasks.narrowing import narrow
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState, task_state
@@ -34,6 +35,7 @@ MAX_READ_SIZE = 10_000
 _T = TypeVar("_T")
 SEARCHED_ROWS = 500
 MILLISECOND = timedelta(milliseconds=1)
+_DESPITE_REVOCATION = (State.CLAIMED, State.FAILED)
 
 
 class Read(NamedTuple):
@@ -150,8 +152,8 @@ def _is_selected(scan: TaskScan, task: StoredEffect) -> bool:
     is_tried_again = scan.with_held and task.state in LIVE and task.open_wait is not None and task.open_wait.held_at
     if task_state(task, scan.now) not in scan.states and not (counts_as_suspended or is_tried_again):
         return False
-    may_resume = task.open_wait is not None and not task.is_revoked
-    if (task.is_erased and not scan.with_erased) or (scan.open_waits and not may_resume):
+    may_resume = task.version and not task.undone_by and (task.state in _DESPITE_REVOCATION or not task.is_revoked)
+    if (task.is_erased and not scan.with_erased) or (scan.only_started and not may_resume):
         return False
     if scan.blocked and task.state != State.BLOCKED:
         return False
@@ -159,7 +161,8 @@ def _is_selected(scan: TaskScan, task: StoredEffect) -> bool:
     failed_at = task.updated_at if task.state == State.FAILED else None
     if latest_failure and failed_at and failed_at > latest_failure:
         return False
-    if scan.or_open_waits and task.is_unfinished and task.open_wait is not None:
+    may_accept = task.open_wait or is_stopped(task) or (task.version and task.state != State.CLAIMED)
+    if scan.or_started and task.is_unfinished and may_accept:
         return True
     return not scan.delayed or (task.state == State.PENDING and task.is_later_than(scan.now))
 

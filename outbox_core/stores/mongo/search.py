@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pymongo
+from pymongo.read_concern import ReadConcern
 
 from outbox_core.common.ids import TASKS, is_id, join_key, task_key
 from outbox_core.common.payload import stored_text
@@ -20,6 +21,7 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID, COUNT_S, STATE_INDEX
 from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.workflows.versions import VERSION
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
 from outbox_core.stores.codec.tasks import (
     candidate_ranges,
@@ -34,7 +36,15 @@ from outbox_core.stores.codec.tasks import (
 from outbox_core.stores.mongo.claimed import read_claimed
 from outbox_core.stores.mongo.launches import read_recent_launches
 from outbox_core.stores.mongo.matches import MongoMatches
-from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, ScanExtent, TaskPosition
+from outbox_core.tasks.scan import (
+    MATCH,
+    UNKNOWN_PLACE,
+    CountsBySubscription,
+    ErrorCount,
+    PathCount,
+    ScanExtent,
+    TaskPosition,
+)
 from outbox_core.tasks.started import MAX_CLAIMED
 
 if TYPE_CHECKING:
@@ -150,6 +160,19 @@ class MongoSearch:
         return [
             _error_count(one) for part in scan.parts() for one in self._by_error(part, *error_stages(part), *largest)
         ]
+
+    def count_paths(self, scan: TaskScan, names: Sequence[str] = ()) -> Sequence[PathCount]:
+        # Without a snapshot, a call that changes its state could move to a part of the index that was already read.
+        effects = self._database[EFFECTS].with_options(read_concern=ReadConcern("snapshot"))
+        query = scan_filter(scan) | ({"bot_id": {"$in": list(names)}} if names else {})
+        group = {"_id": {field: f"${field}" for field in ("bot_id", VERSION, "patches")}, "tasks": {"$sum": 1}}
+
+        def count(part: TaskScan) -> list[dict[str, Any]]:
+            return list(effects.aggregate([{"$match": query}, {"$group": group}], hint=scan_index(part)))
+
+        with pymongo.timeout(COUNT_S):
+            groups = [(StoredEffect(one["_id"]), one["tasks"]) for one in _with_best_index(scan, count)]
+        return [PathCount(task.name, task.version or 1, task.patches, tasks) for task, tasks in groups]
 
     def last_errors(self, effect_ids: Sequence[str]) -> Sequence[tuple[str, str]]:
         with translated():

@@ -104,6 +104,8 @@ def test_what_a_replay_sends_is_discarded(service, cli):
     assert cli("tasks", "check", "--yes", "--json") == {
         "checked": 1,
         "departures": [],
+        "not_checked": 0,
+        "unchecked": [],
         "other_services": {},
         "ended": True,
     }
@@ -134,7 +136,7 @@ def test_a_thread_that_outlives_the_command_sends_nothing(service, cli):
     assert documents(service) == before
 
 
-def test_tasks_are_grouped_and_those_without_an_open_wait_do_not_run(service, cli):
+def test_tasks_are_grouped_and_those_that_have_not_started_do_not_run(service, cli):
     service.start(partial(reviewed, service), task_id="two")
     service.start(lambda step: step.sleep("cool-off", 60), task_id="three")
     service.task.apply_async(task_id="new")
@@ -145,7 +147,7 @@ def test_tasks_are_grouped_and_those_without_an_open_wait_do_not_run(service, cl
         ("cool-off", ["three"]),
     ]
     assert service.done.count("outside") == 3
-    assert "3 tasks checked; 3 would not reach" in cli("tasks", "check", "--yes", code=1)
+    assert "3 tasks checked; 3 would be stopped" in cli("tasks", "check", "--yes", code=1)
     assert places(cli, "new", code=0) == places(cli, "--tenant", "acme", code=0) == []
 
 
@@ -154,6 +156,37 @@ def test_a_failed_task_with_an_open_wait_is_checked(service, cli):
     service.signal("review")
     service.release(partial(pays, service))
     assert places(cli) == ["step 'pay'"]
+
+
+def test_calls_without_a_wait_are_listed_if_their_version_is_deleted(service, cli, monkeypatch):
+    service.start(lambda step: step.run("first", lambda: 1 / 0), task_id="failed-at-once")
+    service.start(lambda step: (service.do(step, "ask"), 1 / 0), task_id="failed-later")
+    service.start(lambda _: 1 / 0, task_id="without-steps")
+    monkeypatch.setattr(service.task, "outbox_versions", (2,))
+    report = cli("tasks", "check", "--yes", "--json", code=1)
+    assert [(one["wait"], one["place"], one["task_ids"]) for one in report["departures"]] == [
+        ("", "code without version 1", ["failed-at-once", "failed-later"]),
+        ("review", "code without version 1", ["one"]),
+    ]
+    assert places(cli, "failed-later") == ["code without version 1"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "place", "reason", "code"),
+    [
+        ({"state": "claimed"}, "", "it is running", 0),
+        ({"attempts": "damaged"}, "", "the stored task cannot be read", 1),
+        ({"attempts": 0}, "not checked: a call of retry", "a call of retry", 1),
+    ],
+)
+def test_a_call_that_cannot_be_checked_is_counted_apart(service, cli, monkeypatch, fields, place, reason, code):
+    monkeypatch.setattr("outbox_core.operations.tasks.checking.replay", lambda *_: place)
+    service.edit({"$set": fields})
+    report = cli("tasks", "check", "--yes", "--json", code=code)
+    (group,) = report["unchecked"]
+    assert (report["checked"], report["not_checked"], report["departures"], group["task_ids"]) == (0, 1, [], ["one"])
+    text = cli("tasks", "check", "--yes", "one", code=1)
+    assert (reason in text, "0 tasks checked; 1 could not be checked" in text) == (True, True)
 
 
 def test_a_new_call_before_the_wait_is_named_even_if_the_task_catches_errors(service, cli):
