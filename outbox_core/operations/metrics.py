@@ -21,7 +21,7 @@ from outbox_core.errors import OutboxError
 from outbox_core.operations.overview import with_figure
 from outbox_core.operations.task_families import task_families
 from outbox_core.operations.tasks.summary import task_metrics
-from outbox_core.operations.tasks.versions import Versions, exported_versions
+from outbox_core.operations.tasks.versions import exported_versions
 from outbox_core.telemetry.meters import REST, Alarm, Count
 
 if TYPE_CHECKING:
@@ -268,13 +268,16 @@ def exported(outbox: OperatorMethods, top: int) -> Overview:
 
     def read_tasks() -> TaskMetrics:
         default_queue = only_default_queue(outbox.store.workers) if outbox.settings.uses_mongo else ""
-        tasks = task_metrics(outbox.main_database.metrics, default_queue)
-        found = exported_versions(outbox.store) if outbox.settings.uses_mongo else Versions()
-        return replace(tasks, versions=found.versions, patches=found.patches)
+        return task_metrics(outbox.main_database.metrics, default_queue)
+
+    def add_versions() -> TaskMetrics:
+        found = exported_versions(outbox.store)
+        return replace(overview.tasks, versions=found.versions, patches=found.patches)
 
     overview = with_figure(outbox.overview(top), "tasks", read_tasks)
     if not outbox.settings.uses_mongo:
         return overview
+    overview = with_figure(overview, "tasks", add_versions)  # If this fails, the other figures of tasks are kept.
     return with_figure(overview, "writes_refused", partial(_are_writes_refused, outbox.store, overview))
 
 

@@ -164,10 +164,10 @@ class MongoSearch:
     def count_paths(self, scan: TaskScan, names: Sequence[str] = ()) -> Sequence[PathCount]:
         # Without a snapshot, a call that changes its state could move to a part of the index that was already read.
         effects = self._database[EFFECTS].with_options(read_concern=ReadConcern("snapshot"))
-        query = scan_filter(scan) | ({"bot_id": {"$in": list(names)}} if names else {})
         group = {"_id": {field: f"${field}" for field in ("bot_id", VERSION, "patches")}, "tasks": {"$sum": 1}}
 
         def count(part: TaskScan) -> list[dict[str, Any]]:
+            query = scan_filter(part) | ({"bot_id": {"$in": list(names)}} if names else {})
             return list(effects.aggregate([{"$match": query}, {"$group": group}], hint=scan_index(part)))
 
         with pymongo.timeout(COUNT_S):
