@@ -18,6 +18,8 @@ class Reason:
     """A pattern that the output must contain."""
     counts: str = ""
     """A pattern for what may grow with the reads: the largest number in its group, or else its number of matches."""
+    is_linear: bool = False
+    """Whether the reads may grow with the database although the output does not."""
 
     def amount(self, output):
         pattern = re.compile(self.counts)
@@ -29,6 +31,7 @@ def shows(what, pattern):
     return Reason(f"shows {what}", counts=pattern)
 
 
+EXACT_VERSIONS = Reason("reads each unfinished task, because no index has the calls in a first step", is_linear=True)
 FIRST_READ = Reason("first 1,000 keys", {"operations.tasks.reading.FIRST_READ_SIZE": 60})
 PAGE = Reason(
     "stops after a limited time with a cursor",

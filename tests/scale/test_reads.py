@@ -63,7 +63,7 @@ def problem(case, small, large):
     for reading in (small, large):
         if reading.status != case.status:
             return f"ended with {reading.status}: {reading.output[-300:]!r}"
-    allowed_growth = 2
+    allowed_growth = 12 if any(reason.is_linear for reason in case.reasons) else 2
     for reason in case.reasons:
         if not re.search(reason.says, large.output):
             return f"does not say {reason.says!r}"
