@@ -15,6 +15,7 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import Service
 from outbox_core.engine.mongo.errors import has_timed_out
 from outbox_core.engine.mongo.features import lacks_index
+from outbox_core.engine.workflows.versions import UNDECLARED
 from outbox_core.errors import AccessDeniedError, OutboxError, UnreachableError
 from outbox_core.events.declaring import IN_USE
 from outbox_core.events.shared import shared_subscriptions
@@ -48,6 +49,7 @@ from outbox_core.stores.mongo.storage import read_storage
 from outbox_core.stores.mongo.store import driver_database
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 from outbox_core.tasks.periodic.stored import beat_key
+from outbox_core.tasks.registry import handlers_of
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
@@ -189,6 +191,7 @@ class Doctor:
             default_queues = self._services.default_queues_in_use() if mongo else ()
             yield from self._times_and_waits()
             yield from self._changed_workflows()
+            yield from self._ignored_versions() if mongo else ()
             yield from self._event_types()
             yield from self._between_services() if mongo and not self._refusal else ()
             yield from self._checks()
@@ -416,6 +419,17 @@ class Doctor:
         fix = f"{check.consequence} See `outbox tasks list --state suspended --name NAME`. {check.fix}"
         if finding := finding_of(names, text, fix, "warning"):
             yield "workflows", finding
+
+    def _ignored_versions(self) -> Iterator[tuple[str, CheckResult]]:
+        """Yield a result only if a live worker of an earlier release has a task that declares versions."""
+        live = [worker for worker in latest_workers(self._outbox) if worker.alive]
+        versioned = {name for name, one in handlers_of(self._outbox.tasks).items() if one.versions != UNDECLARED}
+        versioned.update(name for worker in live for name in worker.versions)
+        old = [worker for worker in live if not worker.knows_versions and worker not in self._services.others]
+        items = [f"{name} ({worker.name})" for worker in old for name in sorted(versioned.intersection(worker.tasks))]
+        text = "workers of release 0.9.0 or earlier ignore `versions`, and can run the wrong version of"
+        if finding := finding_of(items, text, "upgrade or stop those workers before a task gets `versions`"):
+            yield "versions", finding
 
     def _event_types(self) -> Iterator[tuple[str, CheckResult]]:
         """Yield a result only if there is something to report. It is a warning, because such a type may be intended."""

@@ -187,6 +187,8 @@ class Poller:
         if self._closed.queues or polled.lines or is_overdue:
             self.standby.note_work()
         self._peers.update(polled.peers)
+        rising = sorted(entry for peer in polled.peers for entry in peer.newest_versions)
+        self._runtime.controls.newest_versions = {(queue, name): version for queue, name, version in rising}
         waiting = [*polled.waiting, *polled.searched, *polled.joining_batches, *lines]
         claimable = replace(polled, waiting=self._claimable(waiting))
         self.on_waiting(claimable.waiting, thorough)

@@ -86,6 +86,8 @@ class KnownControls:
 
     def __init__(self) -> None:
         self.stored = Controls()
+        self.newest_versions: Mapping[tuple[str, str], int] = {}
+        """By queue and task, the highest version that a live worker had at the last poll."""
         self._read_at = EPOCH
         self._waits: dict[str, datetime] = {}
         self._unknown: dict[str, datetime] = {}

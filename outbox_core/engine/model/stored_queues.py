@@ -24,7 +24,12 @@ The separate queue of a task can have three more marks, directly after `QUEUE`:
   `engine/limits/lasting.py`.
 - `#parked:`, which comes first, has the calls that wait in the line of a full key; see `engine/limits/lines.py`.
 
-The whole grammar is `QUEUE[#parked:][#has-pages:][#entry:][#keyed:][#large:][#limit:KEY]`.
+It can also end with a version. Such a queue is under the task's limits too, so its calls need not leave it to run.
+
+- `#version:N` has the calls of version N that a worker without that version has met.
+- `#version:new` has the calls that have not started, and that a worker has left to those with a newer version.
+
+The whole grammar is `QUEUE[#parked:][#has-pages:][#entry:][#keyed:][#large:][#limit:KEY[#version:VERSION]]`.
 """
 
 from __future__ import annotations
@@ -45,9 +50,12 @@ _KEYED = "#keyed:"
 _PAGED = "#has-pages:"
 ENTRY = "#entry:"
 PARKED = "#parked:"
+VERSION_MARK = "#version:"
+NEW_CALLS = "new"
 ENDPOINT = "#endpoint:"
 """The prefix of the key of an endpoint's hold. The same key ends the name of the endpoint's stored queue."""
-_GRAMMAR = re.compile(f"(.*?)({PARKED})?({_PAGED})?({ENTRY})?({_KEYED})?({_LARGE})?(?:{_LIMIT}(.+))?", re.DOTALL)
+_SEPARATE = f"{_LIMIT}(.+?)(?:{VERSION_MARK}([1-9][0-9]{{0,9}}|{NEW_CALLS}))?"
+_GRAMMAR = re.compile(f"(.*?)({PARKED})?({_PAGED})?({ENTRY})?({_KEYED})?({_LARGE})?(?:{_SEPARATE})?", re.DOTALL)
 # Without this annotation, mypy would let `parse` take any hashable argument.
 _cached: Callable[[Callable[[str], StoredQueue]], Callable[[str], StoredQueue]] = lru_cache(maxsize=4096)
 
@@ -65,18 +73,21 @@ class StoredQueue:
     is_large: bool = False
     key: str = ""
     """The key under which a separate queue's limit or hold is found, or "" for a shared queue."""
+    version: str = ""
+    """The number of the version that a worker needs to claim from the queue, NEW_CALLS, or "" if it needs none."""
 
     @staticmethod
     @_cached
     def parse(text: str) -> StoredQueue:
         """Return the stored queue with this text. What does not fit the grammar stays in the name, so none is lost."""
-        name, *marks, key = cast("re.Match[str]", _GRAMMAR.fullmatch(text)).groups("")  # Any text matches.
+        name, *marks, key, version = cast("re.Match[str]", _GRAMMAR.fullmatch(text)).groups("")  # Any text matches.
         parked, paged, entry, keyed, large = map(bool, marks)
-        return StoredQueue(name, parked, paged, entry, keyed, large, key)
+        return StoredQueue(name, parked, paged, entry, keyed, large, key, version)
 
     def __str__(self) -> str:
         marks = PARKED * self.is_parked + _PAGED * self.is_paged + ENTRY * self.is_entry + _KEYED * self.is_keyed
-        return self.name + marks + _LARGE * self.is_large + (self.key and _LIMIT + self.key)
+        separate = self.key and _LIMIT + self.key + (self.version and VERSION_MARK + self.version)
+        return self.name + marks + _LARGE * self.is_large + separate
 
     @property
     def task(self) -> str:
@@ -122,6 +133,10 @@ class StoredQueue:
         """Return the queue that only the workers with `code` claim. `code` is a task or a version of its `on`."""
         return replace(self.shared, key=_LEFT + code)
 
+    def of_version(self, task: str, version: str) -> StoredQueue:
+        """Return the separate queue for one version of a task, or for any version if that is ""."""
+        return replace(self, is_parked=False, key=task, version=version)
+
     def named(self, default_queue: str) -> StoredQueue:
         """Return the queue with the default queue's name filled in, if its name is empty."""
         return self if self.name else StoredQueue.parse(f"{default_queue}{self}")
@@ -142,7 +157,8 @@ def is_queue_name(name: object) -> bool:
     """Return whether an application may give a queue this name."""
     if not isinstance(name, str) or len(name) > MAX_QUEUE_CHARS or not name.isprintable():
         return False
-    return not name.endswith((_LARGE, _PAGED)) and not any(mark in name for mark in (PARKED, ENTRY, _KEYED, _LIMIT))
+    marks = (PARKED, ENTRY, _KEYED, _LIMIT, VERSION_MARK)
+    return not name.endswith((_LARGE, _PAGED)) and not any(mark in name for mark in marks)
 
 
 def queue_prefixes(queue: str) -> tuple[str, ...]:

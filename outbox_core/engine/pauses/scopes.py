@@ -213,6 +213,8 @@ class Unrunnable(NamedTuple):
     bot_id: str
     pause: Scope | None = None
     """The pause that applies to them, or None if the reason is that the worker has no code for the task."""
+    version: int = 0
+    """Their version, if the worker has the task, but not that version."""
 
 
 def holds(pauses: Iterable[Scope], sub_id: str, bot_id: str) -> bool:

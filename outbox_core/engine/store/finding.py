@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key
+from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.outcomes import LONGEST_PASS_OVER, PASSED_OVER, THIS_WORKER, TransitionValues
 from outbox_core.engine.model.states import PAUSE_DUE, State
@@ -65,7 +65,8 @@ class WorkFinder:
         """Move up to `limit` calls that the worker cannot run out of the way of its claims. Return the count.
 
         If a pause applies, the due calls are paused, including the parked ones. If the worker lacks the task, its
-        pending calls, due or not, are moved to a separate stored queue for that task.
+        pending calls, due or not, are moved to a separate stored queue for that task. If it lacks only their
+        version, the due calls are moved to the queue of that version.
         """
         queue = StoredQueue.parse(calls.queue)
         query = {
@@ -73,9 +74,10 @@ class WorkFinder:
             **unrunnable_filter(calls),
             "queue": one_queue(calls.queue, "", with_parked=bool(queue.key)),
             "state": _PENDING,
-            **(DUE if calls.pause else {}),
+            **(DUE if calls.pause or calls.version else {}),
         }
-        moving = [{"$set": {"queue": {"$literal": str(replace(queue, key=calls.bot_id))}, "was_unknown": True}}]
+        separate = {"$literal": str(queue.of_version(calls.bot_id, str(calls.version or "")))}
+        moving = [{"$set": {"queue": separate, **({LINE: "$$REMOVE"} if calls.version else {"was_unknown": True})}}]
         update = edge_update(PAUSE_DUE, TransitionValues()) if calls.pause else moving
         return self._update_some(query, update, "tasks_by_name", limit)
 

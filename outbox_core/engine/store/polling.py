@@ -254,7 +254,8 @@ def _tenants_of_each(queues: Collection[str], now: datetime) -> Stages:
 def _peers(now: datetime) -> dict[str, Any]:
     """Return the stage that adds the reports of the live workers."""
     live = {"seen_at": {"$gt": now - PEER_FOR}, "stopped": {"$ne": True}}
-    return _union(WORKERS, [{"$match": live}, {"$project": {"topics": 1, "full": 1, "concurrency": 1}}])
+    fields = dict.fromkeys(("topics", "full", "concurrency", "queues", "versions"), 1)
+    return _union(WORKERS, [{"$match": live}, {"$project": fields}])
 
 
 def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:

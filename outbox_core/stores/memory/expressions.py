@@ -243,6 +243,7 @@ _EAGER: dict[str, Callable[..., Any]] = {
     "$setUnion": _unless_null(_union),
     "$size": lambda items: len(_array(items)),
     "$slice": _unless_null(_slice),
+    "$split": _unless_null(str.split),
     "$strLenBytes": lambda text: len(text.encode()),
     "$subtract": _unless_null(_subtract),
     "$sum": lambda *values: sum(filter(is_number, _items(values))),

@@ -45,7 +45,7 @@ def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
         task_id=task_id,
         bot_id=effect.name,
         message=_message(effect),
-        queue=str(effect.queue) if has_own_limit else effect.queue.name,
+        queue=str(effect.queue.of_version(effect.name, "")) if has_own_limit else effect.queue.name,
         default_queue=effect.default_queue,
         rank=BACKFILL_RANK,
         deadline=effect.deadline,

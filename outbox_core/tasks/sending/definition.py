@@ -11,6 +11,8 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.common.user_code import signature_of
 from outbox_core.engine.model.batches import Batch
+from outbox_core.errors import ConfigurationError
+from outbox_core.tasks.internals import is_decorator_option
 from outbox_core.tasks.sending.limits import objects_in
 from outbox_core.tasks.sending.misspelt import ignored_options, options_needing_durability, unknown_options
 
@@ -21,9 +23,11 @@ if TYPE_CHECKING:
 
 
 def check_definition(cls: Any, checks: Checks, *, is_durable: bool) -> None:
-    """Check a task's class. May raise StrictModeError."""
+    """Check a task's class. May raise ConfigurationError or StrictModeError."""
     if str(cls.name).startswith(LIBRARY_PREFIXES):
         return
+    if not is_durable and is_decorator_option(cls, "versions"):
+        raise ConfigurationError(f"task {cls.name}: versions: only a durable task has versions, so add it to durable=")
     for check, problem in _problems(cls, is_durable=is_durable):
         checks.fail_definition(check, cls.name, f"task {cls.name}: {problem}", cls.run)
 

@@ -56,6 +56,13 @@ def test_related_queues_keep_the_marks_that_apply_to_them():
     assert queue.named("mail").named("celery").forms("celery") == (f"mail{queue}",)
 
 
+@pytest.mark.parametrize("version", ["1", "2147483647", "new"])
+def test_the_queue_of_a_version_is_under_the_limits_of_its_task(version):
+    queue = StoredQueue.parse("mail#parked:#keyed:#limit:send").of_version("send", version)
+    assert (str(queue), StoredQueue.parse(str(queue))) == (f"mail#keyed:#limit:send#version:{version}", queue)
+    assert (queue.task, str(queue.shared), queue.large.version) == ("send", "mail", version)
+
+
 def test_an_application_cannot_choose_a_name_with_marks():
     assert all(map(is_queue_name, ["", "mail", "a#b", "a#large:b"]))
-    assert not any(map(is_queue_name, [None, "a\n", "a" * 201, "a#limit:", "a#keyed:b", *MARKS]))
+    assert not any(map(is_queue_name, [None, "a\n", "a" * 201, "a#limit:", "a#keyed:b", "a#version:1", *MARKS]))

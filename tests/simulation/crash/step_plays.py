@@ -63,7 +63,8 @@ def _tasks(actor):
         with assigned(_actor, actor):
             return _TASKS.get(claimed.effect.bot_id).run(claimed)
 
-    return Handlers.fromkeys(app.tasks, SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=False))
+    handler = SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=False, versions=(1, 2))
+    return Handlers.fromkeys(app.tasks, handler)
 
 
 # What the tasks record
@@ -219,6 +220,13 @@ def _work_after_progress(name, number):
     if int(_row(_actor.get().scene).get("progress", 0)) < number:
         _note("broken", f"the step {name} began before its progress was stored")
     return _work(name)
+
+
+@app.task(bind=True, shared=False, versions=[1, 2])
+def has_versions(self):
+    if _row(_actor.get().scene).get("task_version") != 2:
+        _note("broken", "the body began before its version was stored")
+    _run_step(self, "a")
 
 
 @app.task(bind=True, shared=False, max_retries=0)
@@ -558,6 +566,7 @@ OF_STEPS = (
         "T16",
     ),
     _play("progress", _stored(shows_progress), _progress_is_the_last),
+    _play("version", _stored(has_versions), _finishes("a")),
     _play("own retries of a step", _stored(retries_a_step), _retries_are_used_once, _rounds(3), "T31"),
     _play("kept step error", _stored(fails_after_a_final_error), _finishes("charge"), promise="T31"),
     _outcomes_play("outcomes of a call", 1),

@@ -99,9 +99,12 @@ def unused_by(runtime: EngineRuntime, job: Job, since: datetime, *, ends_permits
 
 
 def _was_left(job: Job) -> bool:
-    """Return whether the job's outcome moves it to the stored queue of the workers that have its task."""
+    """Return whether the job's outcome moves it to the stored queue of the workers that have its task or version."""
     placement = job.settlement and job.settlement.placement
-    return bool(placement and StoredQueue.parse(placement.queue).is_left) and not job.effect.queue.is_left
+    if not placement or job.effect.queue.is_left:
+        return False
+    queue = StoredQueue.parse(placement.queue)
+    return queue.is_left or queue.version != job.effect.queue.version
 
 
 def _has_expired(job: Job) -> bool:

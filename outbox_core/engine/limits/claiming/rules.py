@@ -29,8 +29,12 @@ def _slots(count: int) -> Quota:
 
 
 def queue_quotas(runtime: EngineRuntime, queue: str) -> list[Quota]:
-    """Return the limits of a stored queue's task or bot that its calls wait for."""
-    return awaited_in(queue, runtime.quotas(StoredQueue.parse(queue).key))
+    """Return the limits of a stored queue's task or bot that its calls wait for.
+
+    A worker that lacks the queue's version starts none of its calls, so it must not compete for their permits.
+    """
+    parsed = StoredQueue.parse(queue)
+    return [] if parsed.version and runtime.lacks_version(parsed) else awaited_in(queue, runtime.quotas(parsed.key))
 
 
 def awaited_in(queue: str, quotas: Iterable[Quota]) -> list[Quota]:

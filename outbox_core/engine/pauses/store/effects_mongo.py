@@ -16,6 +16,7 @@ from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.queues_codec import in_queue
 from outbox_core.engine.store.transitions_codec import DUE
+from outbox_core.engine.workflows.versions import VERSION
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -49,11 +50,16 @@ class Pausing(EffectCollections):
 
 def unrunnable_filter(calls: Unrunnable) -> dict[str, Any]:
     """Return the filter that matches `calls`. It excludes revoked calls, because any worker can end them."""
-    query = {"kind": TASK, "queue": calls.queue or None, "bot_id": calls.bot_id, "revoked": {"$ne": True}}
+    query: dict[str, Any] = {"kind": TASK, "queue": calls.queue or None, "bot_id": calls.bot_id}
+    query["revoked"] = {"$ne": True}
     if calls.pause and is_id(calls.pause.tenant_id):
         query["tenant_id"] = calls.pause.tenant_id
     if calls.pause and calls.pause.kind is PauseKind.SUBSCRIPTION:
         query |= _selected_by(calls.pause, "")
+    if calls.version == 1:
+        query["$or"] = [{VERSION: 1}, {VERSION: None, "steps": {"$exists": True}}]
+    elif calls.version:
+        query[VERSION] = calls.version
     return query
 
 
