@@ -161,8 +161,15 @@ def test_a_scheduled_call_gets_the_newest_version(shop):
 @pytest.mark.parametrize("limit", ["none", "concurrency"])
 def test_a_backlog_of_a_missing_version_causes_no_busy_loop_and_delays_no_other_work(shop, limit):
     site, simulation = shop.site, shop.simulation
+
+    def commands_in_a_minute():
+        before = len(simulation.server.commands)
+        site.run_for(60)
+        return len(simulation.server.commands) - before
+
     first = shop.start(**LIMITS[limit])
     shop.await_step("begin", shop.order(first, "old", 1))
+    when_idle = commands_in_a_minute()
     site.stop(first)
     shop.deliver(["old-0"])
     site.run_for(1)
@@ -178,9 +185,8 @@ def test_a_backlog_of_a_missing_version_causes_no_busy_loop_and_delays_no_other_
     site.run_for(10)
     assert Counter(row["queue"] for row in shop.rows())["celery#limit:order#version:1"] == 10_000
 
-    commands, claims = len(simulation.server.commands), sum(row["claims"] for row in shop.rows())
+    claims = sum(row["claims"] for row in shop.rows())
     assert claims - 10_000 < 500  # Each had one claim before the release.
-    site.run_for(60)
-    assert len(simulation.server.commands) - commands < 5 * 60
+    assert commands_in_a_minute() - when_idle < 2 * 60
     assert 0 < sum(row["claims"] for row in shop.rows()) - claims <= 5 * 50
     assert shop.releases() == {("old", 1, ()), ("new", 2, (2,))}

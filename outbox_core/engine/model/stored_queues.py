@@ -54,7 +54,7 @@ VERSION_MARK = "#version:"
 NEW_CALLS = "new"
 ENDPOINT = "#endpoint:"
 """The prefix of the key of an endpoint's hold. The same key ends the name of the endpoint's stored queue."""
-_SEPARATE = f"{_LIMIT}(.+?)(?:{VERSION_MARK}([1-9][0-9]{{0,9}}|{NEW_CALLS}))?"
+_SEPARATE = f"{_LIMIT}(.+?)(?:{VERSION_MARK}(-?[1-9][0-9]{{0,18}}|{NEW_CALLS}))?"
 _GRAMMAR = re.compile(f"(.*?)({PARKED})?({_PAGED})?({ENTRY})?({_KEYED})?({_LARGE})?(?:{_SEPARATE})?", re.DOTALL)
 # Without this annotation, mypy would let `parse` take any hashable argument.
 _cached: Callable[[Callable[[str], StoredQueue]], Callable[[str], StoredQueue]] = lru_cache(maxsize=4096)

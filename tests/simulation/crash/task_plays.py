@@ -73,7 +73,8 @@ def _tasks(actor):
 
     names = ("step", "atomic", "errback", "become", CHECK, END, "outbox.accumulate")
     return Handlers(
-        (name, SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=name == "atomic")) for name in names
+        (name, SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=name == "atomic", versions=(1,)))
+        for name in names
     )
 
 

@@ -34,7 +34,9 @@ def queue_quotas(runtime: EngineRuntime, queue: str) -> list[Quota]:
     A worker that lacks the queue's version starts none of its calls, so it must not compete for their permits.
     """
     parsed = StoredQueue.parse(queue)
-    return [] if parsed.version and runtime.lacks_version(parsed) else awaited_in(queue, runtime.quotas(parsed.key))
+    if parsed.version.isdecimal() and runtime.lacks_version(parsed):
+        return []
+    return awaited_in(queue, runtime.quotas(parsed.key))
 
 
 def awaited_in(queue: str, quotas: Iterable[Quota]) -> list[Quota]:
