@@ -261,8 +261,9 @@ class MongoMetricsStore:
         due: Counter[str] = Counter()
         for one in found:
             queue = str(one["_id"] or "")
-            if not StoredQueue.parse(queue).key or StoredQueue.parse(queue).is_left or self._was_unknown(queue, query):
-                due[StoredQueue.parse(queue).name] += one["count"]
+            parsed = StoredQueue.parse(queue)
+            if not parsed.key or parsed.is_left or parsed.version or self._was_unknown(queue, query):
+                due[parsed.name] += one["count"]
         return due
 
     def demand(self, now: datetime) -> list[QueueDemand]:

@@ -346,6 +346,10 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_sent(v.claim, {0: SentRecord(0, "a")})),
         True,
     ),
+    "effects.record_version": (
+        lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_version(v.claim, 2)),
+        True,
+    ),
     "effects.record_undos": (
         lambda acme, v: _raises(
             ClaimLostError, lambda: acme.effects.record_undos(v.claim, {0: Undo("step")}, has_undo=True)
