@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
+from outbox_core.common.ids import split_key
 from outbox_core.errors import RunCancelledError
 from outbox_core.tasks.steps.gate import Suspension
 from tests.tasks.steps.releases import OPERATOR
@@ -194,7 +195,7 @@ class History:
     def rows(self):
         """Return the stored calls that have not succeeded."""
         stored = self.outbox.store.database["trigger_effects"].find({"state": {"$ne": "done"}})
-        return {row["task_id"]: row for row in stored}
+        return {split_key(row["_id"])[-1]: row for row in stored}
 
     def stopped(self):
         def is_stopped(name, row):
