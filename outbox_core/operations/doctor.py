@@ -415,8 +415,8 @@ class Doctor:
         check = Check.WORKFLOW_CHANGED
         keys = (one.subject for one in self._overview.conditions if one.alarm == Alarm.FAILED_CHECK)
         names = sorted(subjects_of(check, keys))
-        text = "in the last 15 minutes, a resumed run did not return to its wait in"
-        fix = f"{check.consequence} See `outbox tasks list --state suspended --name NAME`. {check.fix}"
+        text = "in the last 15 minutes, a run has missed a finished step or its wait in"
+        fix = f"{check.consequence} See `outbox tasks list --stopped --name NAME`. {check.fix}"
         if finding := finding_of(names, text, fix, "warning"):
             yield "workflows", finding
 

@@ -31,7 +31,7 @@ _GAP = 8
 _POLL_S = 0.005
 _GRACE_S = 0.1
 _PATIENCE_S = 5
-"""How long a run waits for a branch to reach an earlier step. The branch may sleep first, but it may also be gone."""
+"""How long a run waits for a branch to reach the next finished step. The branch may sleep first, but it may also be gone."""
 
 
 class BranchOrder:
@@ -91,9 +91,11 @@ class BranchOrder:
         self._beginning.append(branch)
         try:
             async with self._polling:
-                deadline = loop.time() + _PATIENCE_S
+                passed, deadline = -1, math.inf
                 while (step := self._finished_step_before(key)) and loop.time() < deadline:
-                    if self._is_scheduled:  # A branch that waits for its turn may go on to that step.
+                    if passed != (passed := self._table.passed):
+                        deadline = loop.time() + _PATIENCE_S
+                    elif self._is_scheduled:  # A branch that waits for its turn may go on to that step.
                         deadline = max(deadline, loop.time() + _GRACE_S)
                     await asyncio.sleep(_POLL_S)
                 if step is not None:

@@ -567,6 +567,24 @@ def test_a_retry_does_not_repeat_a_renamed_step_of_a_branch(timed, kit, monkeypa
     assert (service.state, sorted(service.done)) == ("succeeded", ["charge", "mail", "ship"])
 
 
+@pytest.mark.long
+def test_branches_that_start_at_intervals_are_awaited_for_as_long_as_they_come(timed, monkeypatch):
+    monkeypatch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 1)
+    service = Service(timed, is_async=True)
+
+    async def code(names, step):
+        async with asyncio.TaskGroup() as group:
+            for name in names:
+                group.create_task(service.do(step, name))
+                await asyncio.sleep(0.2)
+        await service.do(step, "ship")
+
+    start(service, "failure", partial(code, "bcdefgh"))
+    service.release(partial(code, "abcdefgh"))
+    service.change("retry")
+    assert (service.state, service.done) == ("succeeded", [*"bcdefgha", "ship"])
+
+
 def test_a_failed_step_may_hold_the_semaphore_that_a_finished_one_needs(timed, kit, monkeypatch):
     monkeypatch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 60)
     service = Service(timed, is_async=True, allow="handled-step-retried")

@@ -62,7 +62,7 @@ class History:
         self.outbox, self.kit, self.cli = app.outbox, kit, cli
         self.is_careful = seed % 4 == 0
         self.numbers = count(1)
-        self.releases = [{1: [self.new_step() for _ in range(self.dice.randint(3, 5))]}]
+        self.releases = [{1: [self.new_step() for _ in range(self.dice.randint(4, 6))]}]
         self.release = self.releases[0]
         self.calls = {}
         self.violations = []
@@ -84,7 +84,7 @@ class History:
 
     def new_step(self):
         number = next(self.numbers)
-        return Step(number, f"step{number}", self.dice.choice(("run", "run", "run", "wait_for", "sleep")))
+        return Step(number, f"step{number}", self.dice.choice(("run",) * 5 + ("wait_for", "sleep")))
 
     def edited(self, program, *, is_patched):
         name = f"patch{next(self.numbers)}"
@@ -109,7 +109,7 @@ class History:
 
     def next_release(self):
         release, newest = dict(self.release), max(self.release)
-        careless = () if self.is_careful else ("edit", "edit", "roll back", "roll back", "clean up")
+        careless = () if self.is_careful else ("edit", "edit", "edit", "roll back", "roll back", "clean up")
         how = self.dice.choice(("patch", "patch", "version", *careless))
         if how == "roll back":
             return self.dice.choice(self.releases[-3:])
@@ -215,11 +215,12 @@ class History:
 
     def pass_time(self):
         for _ in range(self.dice.randint(1, 3)):
-            name = f"call{len(self.calls)}"
-            self.calls[name] = Call(self.dice.choice(TENANTS))
-            self.task.apply_async(task_id=name, tenant=self.calls[name].tenant)
+            for tenant in TENANTS:
+                name = f"call{len(self.calls)}"
+                self.calls[name] = Call(tenant)
+                self.task.apply_async(task_id=name, tenant=tenant)
             for name, row in self.rows().items():
-                if self.dice.random() < 0.3:
+                if self.dice.random() < 0.5:
                     self.help_along(name, row)
             self.work(self.dice.choice((10, 60)))
 
