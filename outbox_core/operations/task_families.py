@@ -57,7 +57,11 @@ def task_families(tasks: TaskMetrics) -> Iterator[Metric]:
 
 def _version_families(tasks: TaskMetrics) -> Iterator[Metric]:
     labels = ("name", "version")
-    calls = GaugeMetricFamily("outbox_version_tasks", "Unfinished and failed calls that need a version.", labels=labels)
+    calls = GaugeMetricFamily(
+        "outbox_version_tasks",
+        "Unfinished and failed calls that need a version. It is a lower bound for a task without `versions`.",
+        labels=labels,
+    )
     workers = GaugeMetricFamily("outbox_version_workers", "Live workers that have a version.", labels=labels)
     old = GaugeMetricFamily(
         "outbox_old_path_tasks", "Unfinished and failed calls for which a patch is false.", labels=("name", "patch")

@@ -276,7 +276,7 @@ def hold_with_alarm(service):
 def test_the_summary_names_a_held_task_while_it_has_suspended_calls(service, cli):
     hold_with_alarm(service)
     notice, command, _ = printed(cli, "tasks").rsplit("`", 2)
-    assert "process resumed with changed steps and did not return to its wait" in notice
+    assert "process has missed a finished step or its wait" in notice
     assert "its run reached step 'pay'" in printed(cli, *command.split()[1:])
     assert "calls stay suspended" in cli("tasks", "--queue", "celery")
     assert "calls stay suspended" not in cli("tasks", "--name", "value")

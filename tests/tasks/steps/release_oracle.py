@@ -183,7 +183,7 @@ class _JudgedRun:
         self.passed = set()
         self.raised = set()
         self.answers = {}
-        self.is_held = self.has_reported(Check.WORKFLOW_CHANGED) and bool(call.wait or call.doubtful)
+        self.is_held = self.has_reported(Check.WORKFLOW_CHANGED) and bool(call.wait or call.doubtful or call.is_held)
         self.is_leaving = False
         self.has_departed = False
 
@@ -357,6 +357,8 @@ class _JudgedRun:
 
     def on_cancelled(self, key, kind, **_):
         if kind in WAITS:
+            if self.call.wait and self.call.wait.key == key and not self.is_held:  # It may have ended just before.
+                self.call.wait = None
             self.call.begun.add(key)
             self.call.doubtful.add(key)
             self.passed.discard(key)
