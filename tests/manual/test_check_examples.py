@@ -80,7 +80,7 @@ def assert_fails(check_id, app, run_tasks, caplog, **own_names):
             texts = [caplog.text] if outcome == "failed" else [*reports, *(str(one.message) for one in caught)]
     (check,) = [one for one in Check if one.id == check_id]
     assert f"[{check_id}" in " ".join(texts)
-    assert outcome in OUTCOMES[check.response]
+    assert outcome in ({"failed"} if check is Check.UNDO_WITHOUT_STEP else OUTCOMES[check.response])  # As in any kit.
 
 
 def test_each_check_has_an_example():

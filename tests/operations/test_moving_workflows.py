@@ -278,7 +278,7 @@ def test_the_summary_names_a_held_task_while_it_has_suspended_calls(service, cli
     notice, command, _ = printed(cli, "tasks").rsplit("`", 2)
     assert "process has missed a finished step or its wait" in notice
     assert "its run reached step 'pay'" in printed(cli, *command.split()[1:])
-    assert "calls stay suspended" in cli("tasks", "--queue", "celery")
+    assert "calls are stopped" in cli("tasks", "--queue", "celery")
     assert "calls stay suspended" not in cli("tasks", "--name", "value")
     service.change("run", accept_changes=True)
     assert "calls stay suspended" not in cli("tasks")

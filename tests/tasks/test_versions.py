@@ -384,6 +384,15 @@ def test_a_task_that_cannot_have_steps_cannot_have_versions(app, kit, options):
         kit.set_versions(app.task(name="other", **options)(lambda _calls: None), [1])
 
 
+def test_a_version_is_refused_if_only_an_attribute_of_a_class_lists_versions(app, kit):
+    class Order(DurableTask):
+        versions = (1, 2)
+
+    result = app.task(name="order", base=Order, bind=True)(lambda task: task.step.version).delay()
+    kit.drain_and_run_all()
+    assert "pass it to the task's decorator" in str(result.result)
+
+
 def test_version_is_reported_in_the_decorator_and_left_alone_in_a_class(app, kit):
     class Api(DurableTask):
         version = 2

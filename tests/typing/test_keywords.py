@@ -46,7 +46,7 @@ def test_the_options_of_a_task():
     accepted = {
         *(name for name in attributes if not name.startswith(("_", "outbox_"))),
         *(field.name for field in fields(Flow) if field.init),
-        *(*misspelt._TASK_OPTIONS, *misspelt._CELERY_TASK_OPTIONS, "on"),
+        *(*misspelt._TASK_OPTIONS, *misspelt._CELERY_TASK_OPTIONS, "on", "versions"),
     }
     celerys = {*vars(Task), *signature(Celery._task_from_fun).parameters, "retry_kwargs"}
     typed = keywords(get_overloads(durable_task)[-1])

@@ -20,6 +20,7 @@ from outbox_core.tasks.steps.gate import WAITS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from datetime import datetime
 
     from outbox_core.engine.workflows.steps import StepKey, StepKind, StoredStep
     from outbox_core.tasks.steps.gate import RunGate
@@ -31,7 +32,8 @@ _GAP = 8
 _POLL_S = 0.005
 _GRACE_S = 0.1
 _PATIENCE_S = 5
-"""How long a run waits for a branch to reach the next finished step. The branch may sleep first, but it may also be gone."""
+"""How long a run waits for a branch to reach a finished step. The branch may sleep first, but it may also be gone."""
+_MARGIN_S = 0.5
 
 
 class BranchOrder:
@@ -50,7 +52,8 @@ class BranchOrder:
         self._position = 0
         """No step before this position is still to end."""
         self._is_scheduled = False
-        self._patient_until = math.inf
+        self._start: tuple[float, datetime] | None = None
+        """When the first of the steps in progress began, by the event loop's clock and in the run that stored it."""
         self._beginning: list[asyncio.Task[Any] | None] = []
         """The branches whose new steps wait for the finished ones."""
         self._polling = asyncio.Lock()
@@ -58,11 +61,19 @@ class BranchOrder:
 
     async def in_order(self, key: StepKey, kind: StepKind, step: Callable[[], Awaitable[Any]]) -> Any:
         """Await a step, and return its value or raise its error when its turn has come."""
+        branch = self._table.numbers.branch(with_others=False)
+        if branch.is_body and not branch.has_others:
+            return await step()
         self._loop = self._loop or asyncio.get_running_loop()
         if self._loop is not asyncio.get_running_loop():
             return await step()
-        if self._finished_step_before(key):
+        if not branch.is_body and self._finished_step_before(key):
             await self._begin_last(self._loop, key)
+        stored = self._table.steps.get(key)
+        if stored and stored.began and not (self._start and (self._working or self._is_scheduled)):
+            self._start = (self._loop.time(), stored.began)
+        if stored and self._table.positions.get(key, math.inf) < self._position and kind not in WAITS:
+            self._table.path.has_lost_order = True
         if kind not in WAITS:
             self._working.add(key)
         try:
@@ -147,10 +158,13 @@ class BranchOrder:
             if key and table.path.must_meet(key) and table.steps[key].runner == BRANCH:
                 if table.path.may_repeat(place_of_step(*own)):  # It first ended sooner, and may hold a semaphore.
                     return True
-                self._patient_until = min(self._patient_until, now + _PATIENCE_S)
-                if now < self._patient_until:
+                if self._may_still_begin(table.steps[key], now):
                     return False
-            elif now < self._patient_until:
-                self._patient_until = math.inf
             self._position += 1
         return True
+
+    def _may_still_begin(self, step: StoredStep, now: float) -> bool:
+        """A branch takes no longer to reach its step than it once did, unless it waits for one that has to end."""
+        started, began = self._start = self._start or (now, step.began or step.at)
+        offset = ((step.began or step.at) - began).total_seconds()
+        return now < started + min(max(offset, 0) + _MARGIN_S, _PATIENCE_S)

@@ -37,6 +37,10 @@ def places(cli, *words, code=1):
     return [group["place"] for group in cli("tasks", "check", "--yes", "--json", *words, code=code)["departures"]]
 
 
+def reasons(cli):
+    return [group["place"] for group in cli("tasks", "check", "--yes", "--json", code=1)["unchecked"]]
+
+
 def retries(service, _step):
     service.task.retry()
 
@@ -57,7 +61,6 @@ def pauses(service, _step):
         (waits_elsewhere, "step 'approval'"),
         (replaces, "a call of replace"),
         (retries, "a call of retry"),
-        (pauses, "a change to the outbox outside a step"),
         (raises_anything, "the exception GeneratorExit in "),
         (lambda *_: {}["missing"], "the exception KeyError in "),
     ],
@@ -115,6 +118,12 @@ def test_what_a_replay_sends_is_discarded(service, cli):
     assert flows.app.AsyncResult("one").state != "PROGRESS"
 
 
+def test_a_change_to_the_outbox_ends_the_replay(service, cli):
+    before = documents(service)
+    service.release(partial(pauses, service))
+    assert (reasons(cli), documents(service)) == (["a change to the outbox outside a step"], before)
+
+
 def test_a_write_through_the_applications_own_client_ends_the_replay(service, cli, mongo_server):
     def code(_step):
         with MongoClient(mongo_server.url) as client, client.start_session() as session, session.start_transaction():
@@ -122,7 +131,7 @@ def test_a_write_through_the_applications_own_client_ends_the_replay(service, cl
 
     before = documents(service)
     service.release(code)
-    assert (places(cli), documents(service)) == (["a change to the outbox outside a step"], before)
+    assert (reasons(cli), documents(service)) == (["a change to the outbox outside a step"], before)
 
 
 def test_a_thread_that_outlives_the_command_sends_nothing(service, cli):
@@ -215,7 +224,7 @@ def test_a_failed_check_and_a_removed_task_are_named(service, cli):
 def test_a_replay_that_does_not_end_is_stopped(service, cli, monkeypatch):
     monkeypatch.setattr("outbox_core.tasks.running.replay.TIME_LIMIT", timedelta(seconds=0.2))
     service.release(lambda _: service.flows.app.AsyncResult("never").get(5, disable_sync_subtasks=False))
-    assert places(cli) == ["code that took longer than 0.2 s"]
+    assert reasons(cli) == ["code that took longer than 0.2 s"]
 
 
 @pytest.mark.long

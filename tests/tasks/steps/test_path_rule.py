@@ -17,6 +17,8 @@ from tests.tasks.steps.releases import Service
 
 pytestmark = [pytest.mark.promise("T29", "T30"), pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")]
 
+IDLE = {"queues": ["celery"], "default_queue": "celery", "pool": "solo", "concurrency": 1, "running": 0}
+
 
 @pytest.fixture
 def service(timed):
@@ -61,6 +63,7 @@ def steps(service, names, step):
 in_each_way = pytest.mark.parametrize("how", ["wait", "failure", "crash"])
 
 
+@pytest.mark.long_variants
 @in_each_way
 @pytest.mark.parametrize("way_out", ["rollback", "acceptance"])
 @pytest.mark.parametrize(
@@ -114,13 +117,13 @@ def test_an_accepted_removal_holds_for_later_runs_but_excuses_no_other_step(serv
     assert service.held_at == "a path without step 'scan'"
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("has_other_worker", [True, False])
 def test_a_retry_is_left_to_other_workers_for_five_minutes(service, kit, monkeypatch, has_other_worker):
     start(service, "failure", partial(steps, service, "charge"))
     monkeypatch.setattr(service.flows.app.outbox.tasks, "has_other_workers", True)
     service.release(partial(steps, service, "pay"))
-    idle = {"queues": ["celery"], "default_queue": "celery", "pool": "solo", "concurrency": 1, "running": 0}
-    report = WorkerReport(worker_id="other", name="other", tasks=["process"] * has_other_worker, **idle)
+    report = WorkerReport(worker_id="other", name="other", tasks=["process"] * has_other_worker, **IDLE)
     service.outbox.store.workers.record(report)
     service.change("retry")
     states = []
@@ -255,6 +258,23 @@ def test_a_rollback_does_not_repeat_the_work_of_a_new_path(service, kit, how):
     service.release(partial(billing, service, has_patch=True))
     go_on(service, kit)
     assert (service.state, service.done) == ("succeeded", ["bill", "ship"])
+
+
+def test_code_without_a_patch_leaves_a_call_to_the_live_worker_that_has_it(service):
+    def code(step, *, has_patch=True):
+        fee = 5 if has_patch and step.patched("fee") else 10
+        step.wait_for("go")
+        service.do(step, "charge", fee)
+
+    service.start(code)
+    service.edit({"$set": {"open_wait.worker": "new"}})
+    service.outbox.store.workers.record(WorkerReport(worker_id="new", name="new", tasks=[], **IDLE))
+    service.release(partial(code, has_patch=False))
+    service.signal("go")
+    assert (service.state, service.held_at) == ("suspended", "")
+    service.release(code)
+    service.resume()
+    assert (service.state, service.done) == ("succeeded", [5])
 
 
 @pytest.mark.parametrize("way_out", ["acceptance", "allow"])
@@ -394,6 +414,7 @@ class Transfer(BaseModel):
     iban: str
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     "item",
     [Payout, lambda iban: Transfer(iban=iban), lambda iban: [Payout(iban)], lambda iban: {"to": Transfer(iban=iban)}],
@@ -429,6 +450,7 @@ class Request:
     messages: list
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("request_of", [list, lambda messages: {"messages": messages}, Request])
 def test_a_conversation_may_begin_with_the_date(service, kit, request_of):
     def code(step):
@@ -478,6 +500,7 @@ async def by_wait(branches):
     return order
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("race", [by_as_completed, by_wait])
 def test_parallel_steps_end_in_the_same_order_in_every_run(timed, race):
     service = Service(timed, is_async=True)
@@ -506,6 +529,48 @@ def test_parallel_steps_end_in_the_same_order_in_every_run(timed, race):
     assert (service.state, orders[1:]) == ("succeeded", orders[:1])
 
 
+@pytest.mark.long
+def test_a_body_step_lets_the_same_parallel_steps_end_in_every_run(timed):
+    service = Service(timed, is_async=True)
+    runs = []
+
+    async def code(step):
+        delays = (0, 0.05, 0.06, 0.07)
+        pending = {asyncio.create_task(step.run(f"fetch:{one}", asyncio.sleep, one, one)) for one in delays}
+        runs.append(groups := [])
+        while pending:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            groups.append(sorted(one.result() for one in done))
+            await step.run(f"save:{groups[-1]}", asyncio.sleep, 0.1)
+        await step.wait_for("go")
+
+    service.start(code)
+    service.signal("go")
+    assert (service.state, runs[1:]) == ("succeeded", runs[:1])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("uses_winner", [True, False])
+def test_a_race_whose_order_cannot_be_kept_fails_if_a_finished_step_had_its_winner(timed, uses_winner):
+    service = Service(timed, is_async=True)
+
+    async def code(carriers, step):
+        semaphore = asyncio.Semaphore()
+
+        async def quote(carrier):
+            async with semaphore:
+                return await step.run(f"quote:{carrier}", str, carrier)
+
+        winner, _ = await by_as_completed([asyncio.create_task(quote(one)) for one in carriers])
+        await service.do(step, "book", winner if uses_winner else "any")
+        await step.wait_for("go")
+
+    service.start(partial(code, "ab"))
+    service.release(partial(code, "ba"))
+    service.signal("go")
+    assert service.state == ("failed" if uses_winner else "succeeded")
+
+
 def test_a_step_that_ended_during_a_parallel_wait_still_ends_first(timed):
     service = Service(timed, is_async=True)
     winners = []
@@ -525,6 +590,7 @@ def test_a_step_that_ended_during_a_parallel_wait_still_ends_first(timed):
     assert (service.state, winners) == ("succeeded", ["step", "wait"])
 
 
+@pytest.mark.long
 def test_a_removed_branch_delays_a_run_only_for_a_while(timed, monkeypatch):
     monkeypatch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 0.05)
     service = Service(timed, is_async=True)
@@ -612,10 +678,20 @@ def misnamed_undo(service, step):
     service.do(step, "authorize")
 
 
-def test_an_undo_without_its_step_fails_in_the_kit(service):
+def test_undo_without_step_fires_and_fails_in_the_kit(service):
     service.start(partial(misnamed_undo, service))
     assert (service.state, service.done) == ("failed", ["authorize"])
     assert "undo-without-step:process" in service.error
+
+
+def test_undo_without_step_passes_for_an_undo_that_takes_no_result_or_was_dropped(service):
+    def code(step):
+        step.add_undo("order", service.flows.value.si("cancel"))
+        misnamed_undo(service, step)
+        step.drop_undo("charge")
+
+    service.start(code)
+    assert service.state == "succeeded"
 
 
 def test_an_undo_without_its_step_is_only_reported_elsewhere(flows):
