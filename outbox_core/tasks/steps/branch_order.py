@@ -20,7 +20,6 @@ from outbox_core.tasks.steps.gate import WAITS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
-    from datetime import datetime
 
     from outbox_core.engine.workflows.steps import StepKey, StepKind, StoredStep
     from outbox_core.tasks.steps.gate import RunGate
@@ -31,9 +30,10 @@ _GAP = 8
 """The iterations of the event loop between two endings, in which the code that awaits the first one sees it."""
 _POLL_S = 0.005
 _GRACE_S = 0.1
+_MAX_POLLS = 100
+"""How often in one run an ending waits for a branch to reach an earlier step. That branch may never come."""
 _PATIENCE_S = 5
-"""How long a run waits for a branch to reach a finished step. The branch may sleep first, but it may also be gone."""
-_MARGIN_S = 0.5
+"""How long a new step waits for a branch to reach the next finished step."""
 
 
 class BranchOrder:
@@ -52,8 +52,7 @@ class BranchOrder:
         self._position = 0
         """No step before this position is still to end."""
         self._is_scheduled = False
-        self._start: tuple[float, datetime] | None = None
-        """When the first of the steps in progress began, by the event loop's clock and in the run that stored it."""
+        self._polls = 0
         self._beginning: list[asyncio.Task[Any] | None] = []
         """The branches whose new steps wait for the finished ones."""
         self._polling = asyncio.Lock()
@@ -69,10 +68,7 @@ class BranchOrder:
             return await step()
         if not branch.is_body and self._finished_step_before(key):
             await self._begin_last(self._loop, key)
-        stored = self._table.steps.get(key)
-        if stored and stored.began and not (self._start and (self._working or self._is_scheduled)):
-            self._start = (self._loop.time(), stored.began)
-        if stored and self._table.positions.get(key, math.inf) < self._position and kind not in WAITS:
+        if kind not in WAITS and self._table.positions.get(key, math.inf) < self._position:
             self._table.path.has_lost_order = True
         if kind not in WAITS:
             self._working.add(key)
@@ -135,7 +131,7 @@ class BranchOrder:
         if after:
             loop.call_soon(self._end_next, loop, after - 1)
             return
-        if self._ready and self._is_first(*self._ready[0][:2], loop.time()):
+        if self._ready and self._is_first(*self._ready[0][:2]):
             turn = heapq.heappop(self._ready)[2]
         elif self._waits:
             turn = self._waits.pop(0)
@@ -148,7 +144,7 @@ class BranchOrder:
         if self._is_scheduled:
             self._end_next(loop, _GAP)
 
-    def _is_first(self, position: int, own: StepKey, now: float) -> bool:
+    def _is_first(self, position: int, own: StepKey) -> bool:
         """Return whether no earlier step is still being stored, or still to be reached by its branch."""
         table = self._table
         while self._position < position and not (self._gate.stopped or self._gate.is_closed):
@@ -158,13 +154,8 @@ class BranchOrder:
             if key and table.path.must_meet(key) and table.steps[key].runner == BRANCH:
                 if table.path.may_repeat(place_of_step(*own)):  # It first ended sooner, and may hold a semaphore.
                     return True
-                if self._may_still_begin(table.steps[key], now):
+                self._polls += 1
+                if self._polls <= _MAX_POLLS:
                     return False
             self._position += 1
         return True
-
-    def _may_still_begin(self, step: StoredStep, now: float) -> bool:
-        """A branch takes no longer to reach its step than it once did, unless it waits for one that has to end."""
-        started, began = self._start = self._start or (now, step.began or step.at)
-        offset = ((step.began or step.at) - began).total_seconds()
-        return now < started + min(max(offset, 0) + _MARGIN_S, _PATIENCE_S)

@@ -64,7 +64,8 @@ def _passed_position(log: StepLog) -> float:
     path = log.table.path
     if path.expected is not None or path.step_ahead() is not None:
         return -1
-    return math.inf if path.has_arrived or log.writer.has_progressed else path.last_reached
+    is_past = (path.has_arrived or log.writer.has_progressed) and not log.table.workflow.changes_accepted
+    return math.inf if is_past else path.last_reached
 
 
 def _send_in_step(log: StepLog, call: Outgoing[Any], step: StoredStep) -> Any:

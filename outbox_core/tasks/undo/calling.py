@@ -90,7 +90,7 @@ def _call(self: Any, signatures: UndoSignatures, undo: Undo) -> Exception | None
     except TransientError:
         raise
     except Exception as error:  # noqa: BLE001 - decoders are user code
-        steps.table.number(undo.name)  # The later undos of this name keep their steps.
+        steps.table.numbers.take(undo.name)  # The later undos of this name keep their steps.
         return error
     try:
         self.step.call(undo.name, signature)

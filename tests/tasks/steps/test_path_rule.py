@@ -10,7 +10,7 @@ from itertools import count
 import pytest
 from pydantic import BaseModel
 
-from outbox_core import OutboxWarning, install
+from outbox_core import OutboxWarning, RetryLater, install
 from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.errors import RunCancelledError
 from tests.tasks.steps.releases import Service
@@ -132,6 +132,50 @@ def test_a_retry_is_left_to_other_workers_for_five_minutes(service, kit, monkeyp
         kit.run_for(10)
         states.append(service.state == "failed")
     assert (states[28], states[-1], service.done) == (not has_other_worker, True, ["charge"])
+
+
+@pytest.mark.parametrize("names", ["scan audit", "read"], ids=["added", "renamed"])
+def test_an_acceptance_does_not_repeat_the_call_after_a_changed_step(service, names):
+    def code(names, step):
+        for name in names.split():
+            step.run(name, int)
+        service.flows.value.delay("charge")
+        step.wait_for("first")
+        step.wait_for("second")
+
+    service.start(partial(code, "scan"))
+    service.release(partial(code, names))
+    service.change("run", accept_changes=True)
+    service.signal("first")
+    service.signal("second")
+    assert (service.state, service.done) == ("succeeded", ["charge"])
+
+
+def test_an_acceptance_continues_a_call_whose_steps_have_changed_their_kind(service):
+    def changed(step):
+        step.call("charge", service.flows.value.s("called"))
+        signal = step.receive("go", ["go"])
+        step.wait_for("end")
+        service.do(step, signal.value)
+
+    service.start(lambda step: (service.do(step, "charge"), step.wait_for("go")))
+    service.release(changed)
+    service.signal("go", "ship")
+    assert service.held_at == "step 'charge' as a call step"
+    service.change("run", accept_changes=True)
+    service.signal("end")
+    assert (service.state, service.done) == ("succeeded", ["charge", "called", "ship"])
+
+
+def test_a_call_whose_first_step_is_postponed_keeps_version_1(service, kit):
+    def later():
+        raise RetryLater(60)
+
+    service.start(lambda step: step.run("charge", later))
+    kit.set_versions(service.task, [1, 2])
+    service.release(lambda step: service.do(step, "charge", step.version))
+    kit.run_to_the_end()
+    assert service.done == [1]
 
 
 # Handlers
@@ -392,6 +436,25 @@ def test_the_check_finds_a_deleted_patch(service, cli):
     assert places(cli) == ["code without the patch 'price'"]
 
 
+def test_running_the_unasked_calls_finds_those_on_the_old_path(service, cli):
+    def code(step, *, has_patch=True):
+        step.wait_for("first")
+        if has_patch:
+            step.patched("fee")
+        step.wait_for("second")
+
+    service.start(partial(code, has_patch=False), task_id="two")
+    service.start(partial(code, has_patch=False))
+    service.signal("first")
+    service.release(code)
+    cli("tasks", "run", "--state=suspended", "--patch=fee=unasked", "--why=test", "--yes")
+    service.flows.work()
+    assert ([one.task_id for one in service.outbox.find_tasks(patch="fee=false")], service.state) == (
+        ["one"],
+        "suspended",
+    )
+
+
 def test_the_check_does_not_run_the_code_after_the_last_finished_step(service, cli):
     def code(step):
         service.do(step, "charge")
@@ -591,8 +654,7 @@ def test_a_step_that_ended_during_a_parallel_wait_still_ends_first(timed):
 
 
 @pytest.mark.long
-def test_a_removed_branch_delays_a_run_only_for_a_while(timed, monkeypatch):
-    monkeypatch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 0.05)
+def test_a_removed_branch_delays_a_run_only_for_a_while(timed):
     service = Service(timed, is_async=True)
     delays = count()
 
