@@ -92,6 +92,19 @@ def test_finished_steps_may_be_reordered(service, kit, how):
     assert (service.state, service.done) == ("succeeded", ["scan", "charge", "ship"])
 
 
+@pytest.mark.parametrize("way_out", ["rollback", "acceptance"])
+def test_a_retry_fails_if_its_task_can_no_longer_have_steps(service, kit, monkeypatch, way_out):
+    start(service, "failure", partial(steps, service, "charge"))
+    monkeypatch.setattr(service.task, "transactional", True)
+    monkeypatch.setattr(service.task, "run", partial(service.flows.do, "charge and ship"))
+    go_on(service, kit)
+    assert (service.state, service.done) == ("failed", ["charge"])
+    if way_out == "rollback":
+        monkeypatch.undo()
+    go_on(service, kit, accept_changes=way_out == "acceptance")
+    assert (service.state, service.done[1:]) == ("succeeded", ["ship" if way_out == "rollback" else "charge and ship"])
+
+
 def test_a_held_call_names_the_step_and_leaves_its_signal_unread(service, kit):
     start(service, "wait", partial(steps, service, "scan"))
     service.release(partial(steps, service, ""))
