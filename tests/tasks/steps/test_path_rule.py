@@ -509,6 +509,14 @@ def test_a_loop_over_a_query_of_records_skips_none(service, kit, item):
     assert (service.state, service.done) == ("failed", ["a"])
 
 
+@pytest.mark.parametrize(("record", "warnings"), [(Payout, 1), (lambda value: Request([Payout(value)]), 0)])
+def test_a_single_step_is_reported_only_for_the_simple_fields_of_a_record(service, recwarn, record, warnings):
+    values = iter("ab")
+    service.start(lambda step: (step.run("pay", bool, record(next(values))), step.wait_for("go")))
+    service.signal("go")
+    assert (service.state, len(recwarn)) == ("succeeded", warnings)
+
+
 def test_the_fields_of_records_are_not_compared_with_the_hashes_of_an_earlier_release(service):
     def code(step):
         for iban in "abc":
