@@ -93,7 +93,7 @@ def _store_revocation(outbox: Outbox, task_ids: Sequence[str], checked: Future[d
             _logger.warning("a revocation is refused: %s", text)
         checked.set_result(refused)
         targets = [Target(one, None) for one in task_ids if one not in refused]
-        revoke_targets(outbox.store, outbox.runtime, targets, owners, early=True)
+        revoke_targets(outbox.store, outbox.runtime, targets, owners, remember_s=worker_state.REVOKE_EXPIRES)
     except OutboxError as error:
         if not checked.done():
             checked.set_exception(error)
