@@ -24,6 +24,7 @@ from outbox_core.admin.dead_letters import (
 from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.ids import TASKS, require_id
 from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.common.pages import pages_of
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.states import EDGES, State
@@ -242,14 +243,9 @@ class DeadLetters:
         report = SettleReport(until=criteria.until)
         limiter = RateLimiter(runtime, valid_rate)
         for tenant in self._tenants(""):
-
-            def on_page(so_far: SettleReport, before: SettleReport = report) -> None:
-                if progress is not None:
-                    progress(before + so_far)
-
             store = self._store.tenant(tenant)
-            report += settle_dead_letters(
-                store, runtime, settling, request, criteria, limiter=limiter, progress=on_page
+            report = settle_dead_letters(
+                store, runtime, settling, request, criteria, limiter=limiter, progress=progress, report=report
             )
             if not report.ended:
                 break
@@ -351,7 +347,7 @@ def _order(letter: DeadLetter) -> tuple[object, ...]:
     return parked_at, rank, text if isinstance(letter.key, str) else ""
 
 
-def settle_dead_letters(
+def settle_dead_letters(  # noqa: PLR0913 - `progress` and `report` are passed on to the limiter
     store: LifecycleStore,
     runtime: Runtime,
     settling: Settling,
@@ -360,8 +356,9 @@ def settle_dead_letters(
     *,
     limiter: RateLimiter,
     progress: Callable[[SettleReport], object] | None = None,
+    report: SettleReport | None = None,
 ) -> SettleReport:
-    """Settle the given dead letters, or those matching a filter, and report the results.
+    """Settle the given dead letters, or those matching a filter, and add the results to the report.
 
     A filter must set `until`, so that one command never replays a dead letter that fails again. One that failed again
     after its page was listed is also skipped. Each page of effects commits with its audit records in one transaction,
@@ -371,23 +368,12 @@ def settle_dead_letters(
     TransientError if the store is unavailable for GAP_GRACE. Completed work remains committed and audited.
     """
     settler = PageSettler(store, runtime, settling, request, by_filter=isinstance(letters, DeadFilter))
-    report = SettleReport()
-    for page in _pages(store, runtime, letters, min(_SETTLE_PAGE, limiter.rate)):
-        if not limiter.wait(len(page)):
-            return report + SettleReport(ended=False)
-        report += settler.settle(page)
-        if progress is not None:
-            progress(report)
-    return report
+    size = min(_SETTLE_PAGE, limiter.rate)
+    pages = _pages(store, runtime, letters, size) if isinstance(letters, DeadFilter) else pages_of(letters, size)
+    return limiter.apply(settler.settle, pages, report or SettleReport(), progress)
 
 
-def _pages(
-    store: LifecycleStore, runtime: Runtime, letters: DeadFilter | Sequence[DeadLetter], size: int
-) -> Iterator[Sequence[DeadLetter]]:
-    if not isinstance(letters, DeadFilter):
-        for start in range(0, len(letters), size):
-            yield letters[start : start + size]
-        return
+def _pages(store: LifecycleStore, runtime: Runtime, letters: DeadFilter, size: int) -> Iterator[Sequence[DeadLetter]]:
     after = None
     while True:
         page = with_retries(runtime, partial(list_dead_letters, store, letters, after=after, limit=size))
