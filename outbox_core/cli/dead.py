@@ -24,19 +24,7 @@ from outbox_core.cli.options import (
     stacked,
     without_undo_option,
 )
-from outbox_core.cli.output import (
-    counted,
-    echo,
-    fields_of,
-    format_time,
-    on_terminal,
-    print_fields,
-    print_json,
-    print_table,
-    print_traceback,
-    readable_effect,
-    with_step_counts,
-)
+from outbox_core.cli.output import counted, echo, fields_of, format_time, print_effect, print_json, print_table
 from outbox_core.common.ids import TASKS
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
@@ -45,7 +33,7 @@ from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.operations.dead_letters import dead_filter
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Mapping
 
     from outbox_core.cli.options import Decorator
     from outbox_core.operations.dead_letters import DeadLetters, WholeLetter
@@ -248,17 +236,7 @@ def show(*, letter_id: str, as_json: bool) -> None:
         document = {"letter": fields_of(found.letter, _FIELDS), "dead": found.dead, "state": found.state}
         print_json({**document, "row": effect, "delivery": delivery})
         return
-    if effect and on_terminal():
-        effect = readable_effect(effect)
-    fields = {
-        **fields_of(found.letter, _FIELDS),
-        "state": found.state,
-        **with_step_counts(effect or {}),
-        **(delivery or {}),
-    }
-    traceback = fields.pop("traceback", None)
-    print_fields((name, value) for name, value in _flat(fields) if value not in (None, ""))
-    print_traceback(traceback)
+    print_effect({**fields_of(found.letter, _FIELDS), "state": found.state, **(effect or {}), **(delivery or {})})
 
 
 def _effect_document(found: WholeLetter) -> dict[str, Any] | None:
@@ -285,18 +263,6 @@ def _delivery_document(found: WholeLetter) -> dict[str, Any] | None:
         "traceback": letter.traceback or None,
         "event": event,
     }
-
-
-def _flat(document: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
-    """Yield the fields of a nested document as (dotted path, value)."""
-    for name, value in document.items():
-        path = f"{prefix}{name}"
-        if isinstance(value, dict):
-            yield from _flat(value, f"{path}.")
-        elif isinstance(value, list) and any(isinstance(item, dict) for item in value):
-            yield from _flat({str(index): item for index, item in enumerate(value, 1)}, f"{path}.")
-        else:
-            yield path, value
 
 
 def _add_settling_command(settling: Settling, *own_options: Decorator) -> None:

@@ -13,17 +13,7 @@ from outbox_core.cli.options import (
     required_audit_options,
     tenant_command,
 )
-from outbox_core.cli.output import (
-    on_terminal,
-    print_fields,
-    print_json,
-    print_result,
-    print_table,
-    print_traceback,
-    readable_effect,
-    value_text,
-    with_step_counts,
-)
+from outbox_core.cli.output import on_terminal, print_effect, print_json, print_result, print_table
 from outbox_core.common.ids import TASKS, split_key
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.outcomes import DELIVERED
@@ -131,12 +121,8 @@ def show_effect(*, tenant: str | None, effect_id: str, as_json: bool) -> None:
     document.setdefault("run", None)
     if as_json:
         print_json({"effect": document})
-        return
-    if on_terminal():
-        document = readable_effect(document)
-    traceback = document.pop("traceback", None)
-    print_fields((name, value_text(value)) for name, value in _flat(with_step_counts(document)))
-    print_traceback(traceback)
+    else:
+        print_effect(document)
 
 
 @tenant_command(effects, "cancel", _owner_option)
@@ -193,13 +179,3 @@ def _listed(effect: StoredEffect) -> Mapping[str, Any]:
     if not effect.is_suspended:
         fields["waits_for"] = None
     return {name: fields.get(name) for name in _LISTED}
-
-
-def _flat(document: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]]:
-    lines: list[tuple[str, Any]] = []
-    for name, value in document.items():
-        if isinstance(value, dict) and value:
-            lines += _flat(value, f"{prefix}{name}.")
-        elif value is not None and value not in ("", [], {}):
-            lines.append((prefix + name, value))
-    return lines

@@ -16,7 +16,7 @@ import click
 from outbox_core.common.terminal import printable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.telemetry.metrics import RelayBacklog
 
@@ -31,17 +31,31 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
-def with_step_counts(effect: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an effect with the number of its steps and signals in their place, because there can be thousands."""
-    counts = {
-        name: f"{len(effect[name])} (see `outbox explain task`, or add --json)"
-        for name in ("steps", "signals")
-        if isinstance(effect.get(name), dict)
-    }
-    return {**effect, **counts}
+def print_effect(effect: Mapping[str, Any]) -> None:
+    """Print an effect's fields and its traceback. Steps and signals are only counted, as there can be thousands."""
+    shown = _readable_effect(effect) if on_terminal() else dict(effect)
+    for name in ("steps", "signals"):
+        if isinstance(shown.get(name), dict):
+            shown[name] = f"{len(shown[name])} (see `outbox explain task`, or add --json)"
+    traceback = shown.pop("traceback", None)
+    print_fields(_flat(shown))
+    if traceback:
+        echo(f"\nLast failure:\n{traceback}")
 
 
-def readable_effect(effect: Mapping[str, Any]) -> dict[str, Any]:
+def _flat(document: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the fields of a nested document as (dotted path, text), leaving out the empty ones."""
+    for name, value in document.items():
+        path = f"{prefix}{name}"
+        if isinstance(value, dict):
+            yield from _flat(value, f"{path}.")
+        elif isinstance(value, list) and any(isinstance(item, dict) for item in value):
+            yield from _flat({str(index): item for index, item in enumerate(value, 1)}, f"{path}.")
+        elif value not in (None, "", []):
+            yield path, value_text(value)
+
+
+def _readable_effect(effect: Mapping[str, Any]) -> dict[str, Any]:
     """Return an effect for a terminal: each history entry is one field, and the result omits a repeated traceback."""
     shown = dict(effect)
     if isinstance(history := effect.get("history"), list):
@@ -59,12 +73,6 @@ def _history_text(entry: object) -> str:
         return str(entry)
     details = (f"{name}={instant_text(value)}" for name, value in entry.items() if name not in {"at", "edge"})
     return f"{instant_text(entry.get('at'))} {entry.get('edge', '')}: {', '.join(details)}".removesuffix(": ")
-
-
-def print_traceback(traceback: object) -> None:
-    """Print a stored traceback, if there is one, with its line breaks."""
-    if traceback:
-        echo(f"\nLast failure:\n{traceback}")
 
 
 def relay_fields(backlog: RelayBacklog | None) -> dict[str, object]:
