@@ -18,7 +18,7 @@ class PauseStore(PauseReads, Protocol):
     """One consistency boundary: a pause, its marks and its audit record are written in one transaction.
 
     Marks are stored on documents that workers already read, so checking them costs no query. A tenant's are on its
-    cursor and, for workers of earlier releases, in tenant_slots; a subscription's or bot's are on the subscriptions.
+    cursor; a subscription's or bot's are on the subscriptions.
     `ConsumerStore.set_paused` pauses consumers. Every call may raise TransientError and is safe to retry.
     """
 

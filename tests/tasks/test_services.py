@@ -130,14 +130,6 @@ def test_doctor_accepts_services_with_their_own_queues_and_a_common_plain_task(s
     assert services.findings(shop) == services.findings(billing) == {}
 
 
-@pytest.mark.promise("O08")
-def test_a_report_has_the_fields_by_which_release_0_8_knows_a_current_worker(services, mongo_harness):
-    services.add("shop", "shop", {"send": {}})
-    stored = mongo_harness.database["workers"].find_one()
-    assert stored["relays_staged"] is True
-    assert None not in [stored[name] for name in ("backends", "other_limits", "tags", "postgres", "declared")]
-
-
 @pytest.mark.parametrize(("sender", "is_reported"), [(None, True), ("web", True), ("shop", False)])
 def test_doctor_reports_a_waiting_call_that_either_service_could_run(services, sender, is_reported):
     shop = services.add("shop", "shop", {"common": {}})

@@ -15,7 +15,6 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.inserts import write_unless_duplicate
 from outbox_core.events.store import Declaration, DeclarationState
 from outbox_core.events.subscriptions import Subscription
-from outbox_core.events.versions import versions_of
 from outbox_core.stores.codec.events import encode_subscription, subscription_or_error
 
 if TYPE_CHECKING:
@@ -53,8 +52,6 @@ class MongoDeclarations:
         fields |= {"state": declaration.state.value, "is_task_deleted": declaration.is_task_deleted}
         fields["service"] = declaration.service._asdict()
         fields["rev"] = declaration.rev + 1
-        # After a rollback, release 0.4.0 would ignore a declaration without this field, and its task would miss events.
-        fields["former"] = list(versions_of(declaration.subscription))[1:]
         query = {"_id": fields.pop("_id"), "tenant_id": ALL_TENANTS, "rev": declaration.rev}
         return not write_unless_duplicate(self._subscriptions, [UpdateOne(query, {"$set": fields}, upsert=True)])
 

@@ -33,7 +33,7 @@ from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW, before_n
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.store import DueLine, QueueDemand
-from outbox_core.stores.codec.alarm_targets import target_fields, target_of
+from outbox_core.stores.codec.alarm_targets import target_document, target_of
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.codec.metrics import (
     DeadCount,
@@ -391,13 +391,7 @@ class MongoMetricsStore:
     def _alarms(self, top: int) -> tuple[dict[str, int], Sequence[ActiveAlarm]]:
         """Return the number of active conditions per alarm and the first `top` of each."""
         since = before_now(ALARM_ACTIVE_FOR)
-        output = {
-            "subject": "$subject",
-            "text": "$text",
-            "since": "$first_at",
-            "target": "$target",
-            "text_hash": "$text_hash",
-        }
+        output = {"subject": "$subject", "text": "$text", "since": "$first_at", "target": "$target"}
         first = {"$topN": {"n": top, "sortBy": {"first_at": 1, "_id": 1}, "output": output}}
         pipeline: list[dict[str, Any]] = [
             {"$match": {"$expr": {"$gt": ["$last_at", since]}}},
@@ -469,7 +463,7 @@ def _alarm_upsert(condition: Raised) -> UpdateOne:
         "alarm": condition.alarm,
         "subject": condition.subject,
         "text": condition.text,
-        **target_fields(condition),
+        "target": target_document(condition.target),
     }
     fields = {name: {"$literal": value} for name, value in values.items()}
     first = {"$ifNull": ["$first_at", NOW]}

@@ -29,7 +29,6 @@ from outbox_core.engine.pauses.store.pauses_codec import (
     IS_OVER,
     PAUSES,
     SUBSCRIPTION_KINDS,
-    TENANT_MARKED,
     PauseDocument,
     lifted_pauses,
 )
@@ -373,10 +372,9 @@ def _mark(transaction: Transaction, scope: Scope, subscription: Subscription | N
     session = session_of(transaction)
     if scope.kind is PauseKind.TENANT:
         change = {"tenant_id": {"$literal": scope.tenant_id}, mark_of(scope): NOW}
-        for name in TENANT_MARKED:
-            transaction.database[name].update_one(
-                {"_id": scope.tenant_id}, [{"$set": change}], upsert=True, hint=BY_ID, session=session
-            )
+        transaction.database["trigger_cursors"].update_one(
+            {"_id": scope.tenant_id}, [{"$set": change}], upsert=True, hint=BY_ID, session=session
+        )
         return True
     query, hint = _subscriptions_in(scope)
     if subscription is not None:
@@ -401,8 +399,9 @@ def _unmark(transaction: Transaction, scope: Scope) -> None:
     session = session_of(transaction)
     change = [{"$unset": mark_of(scope)}]
     if scope.kind is PauseKind.TENANT:
-        for name in TENANT_MARKED:
-            transaction.database[name].update_one({"_id": scope.tenant_id}, change, hint=BY_ID, session=session)
+        transaction.database["trigger_cursors"].update_one(
+            {"_id": scope.tenant_id}, change, hint=BY_ID, session=session
+        )
     else:
         query, hint = _subscriptions_in(scope)
         transaction.database[_SUBSCRIPTIONS].update_many(query, change, hint=hint, session=session)

@@ -108,7 +108,7 @@ def _goes_on(scope: Callable[[Scene], Scope]) -> Callable[[Scene], Iterable[str]
         told = [row["code"] for row in scene.raw("run_audit") if row["subject"] == scope(scene).subject]
         if told.count(AUDIT_PAUSED) != told.count(AUDIT_RESUMED):
             yield f"pauses and their ends do not match: {told}"
-        for collection in ("trigger_subscriptions", "trigger_cursors", "tenant_slots"):
+        for collection in ("trigger_subscriptions", "trigger_cursors"):
             for document in scene.raw(collection):
                 if marks := [name for name in document if name.endswith("paused_at")]:
                     yield f"{document['_id']} of {collection} is marked by {marks}"

@@ -20,9 +20,6 @@ PAUSES = "pauses"
 IS_OVER = {"$and": [{"$eq": [{"$type": "$until"}, "date"]}, {"$lte": ["$until", "$$NOW"]}]}
 """The MongoDB expression for whether a pause has reached its end time."""
 
-TENANT_MARKED = ("tenant_slots", "trigger_cursors")
-"""The collections in which a tenant's document gets a field that marks it as paused."""
-
 SUBSCRIPTION_KINDS = (PauseKind.SUBSCRIPTION, PauseKind.BOT)
 """The kinds of pause that are also marked in the documents of subscriptions."""
 

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 
 from outbox_core.common.limits import RUN_TTL, SHORTEST_RETENTION
 from outbox_core.common.payload import stored_ids, stored_text
-from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.mongo.decoding import chunk_fields
 from outbox_core.engine.workflows.chord_writes import (
     ChordEnded,
@@ -32,11 +31,9 @@ if TYPE_CHECKING:
 
 CHORDS = "chords"
 
-# The values of a member's stored field `waiting`. Only the first means that the member has not ended.
+# The values of a member's stored field `waiting`. Any other value also means that the member has ended.
 _NOT_ENDED = True
 _ENDED = False
-_ENDED_WITH_LARGE_RESULT = "upgrade"
-"""A worker of an earlier release, which cannot read large results, sees the member as ended but postpones the end."""
 
 
 class ChordUpdate(NamedTuple):
@@ -102,7 +99,7 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
 def _part_values(part: Part) -> dict[str, Any]:
     if part.succeeded:
         values = {"succeeded": True, "value": part.value, "root_id": part.root_id, **chunk_fields(part.value)}
-        return {"waiting": _ENDED_WITH_LARGE_RESULT if is_large(part.value) else _ENDED, **values}
+        return {"waiting": _ENDED, **values}
     if part.value:
         return {"waiting": _ENDED, "error": part.value}
     late = {"value": part.late_value, **chunk_fields(part.late_value)} if part.late_value else {}
