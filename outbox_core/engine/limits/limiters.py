@@ -76,10 +76,7 @@ class Permit(NamedTuple):
     until: datetime
 
     def lasting(self) -> Permit:
-        """Return the form for a limit with `until="finished"`.
-
-        To release 0.7.0 it is reserved for a claim that never arrives, so that release's sweep does not delete it.
-        """
+        """Return the form for a limit with `until="finished"`, which outlasts its claim."""
         return Permit(self.effect_id, _LASTING + self.claim_id, self.until + _LASTING_FOR)
 
     def is_claimed(self, row: Mapping[str, Any]) -> bool:

@@ -133,6 +133,22 @@ def test_read_signals_leave_the_document_and_their_ids_are_remembered(service):
     assert result(service) == list(range(MANY + 1))
 
 
+def test_the_id_of_a_signal_for_wait_for_outlasts_the_receipts_of_a_page(kit_service, kit):
+    def code(step):
+        for month in ("january", "february"):
+            for _ in range(4):
+                step.run("work", int)
+            kit_service.do(step, month, step.wait_for("paid"))
+
+    with pages_of_two_steps():
+        kit_service.start(code)
+        for _ in range(2):
+            kit_service.outbox.signal("one", "paid", "first", signal_id="first")
+            kit.run_for("1m")
+            kit.advance("8d")
+    assert kit_service.done == ["first"]
+
+
 def test_wait_for_goes_past_the_limit_on_unread_signals(service, monkeypatch):
     for module in ("table", "delivering"):
         monkeypatch.setattr(f"outbox_core.tasks.steps.{module}.MAX_SIGNALS", 3)

@@ -39,7 +39,7 @@ def test_everyone_learns_the_same_ending(race):
     assert broken([race]) == {}
 
 
-def test_a_revocation_by_the_previous_release_stops_the_chain_of_an_overdue_call(app, kit):
+def test_a_revocation_that_is_only_recorded_so_far_stops_the_chain_of_an_overdue_call(app, kit):
     ran = []
 
     @app.task(name="late", bind=True)
