@@ -328,7 +328,8 @@ def _has_beaten_deadline(effects: EffectWriter, finished: Finished, task: Stored
     """Return whether a call has reached its own end, after nothing but its deadline had asked it to stop."""
     if task is None or not task.is_overdue or not finished.settlement.is_end:
         return False
-    revoked_at = effects.revocation_times([task.effect_id]).get(task.effect_id)  # Release 0.7.0 leaves the mark.
+    # A revocation is recorded before it removes the task's mark.
+    revoked_at = effects.revocation_times([task.effect_id]).get(task.effect_id)
     return not applies(revoked_at, task.created_at)
 
 
