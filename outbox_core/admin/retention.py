@@ -40,7 +40,6 @@ def prune_tenants(
 ) -> None:
     """Call `prune` for each tenant, round robin, until it returns False. Raises TransientError during an outage."""
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
-    continue_later = getattr(runtime.hints, "prune_more", lambda _: False)
     after = start.after
     queued = deque(start.queued)
     failures = 0
@@ -65,7 +64,7 @@ def prune_tenants(
             # One tenant's corrupt data must not block the others.
             _log.exception("tenant %s cannot be pruned", tenant_id)
         if runtime.stopping() or (not failures and runtime.clock.monotonic() >= deadline):
-            if continue_later(Pass(start.what, after, list(queued))) or runtime.stopping():
+            if runtime.hints.prune_more(Pass(start.what, after, list(queued))) or runtime.stopping():
                 return
             listed = False
 

@@ -15,7 +15,6 @@ from outbox_core.common.payload import json_bytes, require_json, to_json
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.causes import trace_of_event
 from outbox_core.engine.model.effect import APP, Attributes, Snapshot
-from outbox_core.engine.model.hints import hint_when
 from outbox_core.errors import EventConflictError, InvalidInputError, OutboxError, TransientError
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
@@ -238,7 +237,6 @@ def _append_in_session(
                 raise
             transaction.on_end(failed=fill)
             appended |= as_appended({event.event_id: event.seq for event in numbered})
-            hint_when(runtime.hints, transaction.has_ended, lambda: runtime.hints.turn(store.tenant_id))
     check_reused(store, runtime.checks, events, duplicate_ids(appended))
     return [appended[event.event_id] for event in events]
 

@@ -23,7 +23,6 @@ from outbox_core.common.system import retry_transient
 from outbox_core.engine.keys.staged import EVENTS_KEY, RELAY
 from outbox_core.engine.model.chunks import packed, unpacked
 from outbox_core.engine.model.effect import NewTask
-from outbox_core.engine.model.hints import hint_when
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.numbering import first_by_id, number_events, reused_event_ids, tombstone_unused_sequences
@@ -45,7 +44,6 @@ def stage_in_session(store: TenantStore, runtime: Runtime, events: Sequence[NewE
     with store.transactions.adopt(session) as transaction:
         store.staged.add(staging_calls(store.tenant_id, runtime, events), transaction)
     transaction.note_staged(store.tenant_id, events)
-    hint_when(runtime.hints, transaction.has_ended, lambda: runtime.hints.turn(store.tenant_id))
 
 
 def stage_if_others_wait(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> bool:

@@ -19,6 +19,7 @@ from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.model.deadlines import DEADLINE_AT
+from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.store.effects_codec import EFFECTS
@@ -102,11 +103,11 @@ class LocalOutbox(Outbox):
         self._entropy = entropy or SystemEntropy()
         # Local mode ignores the environment.
         settings = Settings.model_construct(limits=limits or Limits())
-        super().__init__(settings, hints=self._turns, offers=self._turns, stopping=lambda: False, tasks=tasks)
+        super().__init__(settings, hints=self._turns, stopping=lambda: False, tasks=tasks)
         self.stores_directly = True
         self.entries = Entries()
         self.before_draining: Callable[[], None] = lambda: None
-        self._closed_queues = PerProcess(lambda: ClosedQueues(self.twin, self._dispatch_runtime))
+        self._closed_queues = PerProcess(lambda: ClosedQueues(self.twin, self.runtime))
         self._resources = PerProcess(self._open, survives_patch=True)  # The data exists nowhere else.
 
     def settle_all(self) -> None:
@@ -254,7 +255,7 @@ class _TurnState:
         self.queue: deque[Callable[[], object]] = deque()
 
 
-class Turns:
+class Turns(Hints):
     """Hints that run the work synchronously, in one thread at a time.
 
     Hints that arrive during a run are queued for the thread that owns it. With `at_once=False`, hints are declined.
@@ -265,34 +266,19 @@ class Turns:
         self._at_once = at_once
         self._state = PerProcess(_TurnState)
 
-    def drain(self, tenant_id: str, token: str | None = None) -> bool:
-        """Drain the tenant."""
-        return self.turn(tenant_id, token)
-
-    def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - Hints defines the names
+    def turn(self, tenant_id: str) -> bool:
         """Drain the tenant. The drain sends hints for the effects that it creates."""
         return self._at_once and self._submit(lambda: self._outbox.drain_tenant(tenant_id))
 
-    def slice(self, tenant_id: str, token: str | None = None) -> bool:
-        """Run the tenant's due effects in the default queue."""
-        return self.tasks(tenant_id, "", token, 0)
-
-    def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:  # noqa: ARG002 - as above
+    def tasks(self, tenant_id: str, queue: str, delay_s: float) -> bool:
         """Run the tenant's due effects in a queue. Delayed work waits for `settle_all`."""
-        return self._at_once and not seconds and self._submit(lambda: self._outbox.run_slice(tenant_id, queue=queue))
+        return self._at_once and not delay_s and self._submit(lambda: self._outbox.run_slice(tenant_id, queue=queue))
 
-    def unblock(self, tenant_id: str) -> bool:
+    def unblock(self, tenant_id: str) -> None:
         """Pass on the tenant's free ordering keys."""
         outbox = self._outbox
-        return self._at_once and self._submit(lambda: unblock(outbox.tenant(tenant_id).effects, outbox.runtime.hints))
-
-    def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - Hints defines the names
-        """Decline the hint: a local consumer is polled by its own LifecycleConsumer."""
-        return False
-
-    def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - Hints defines the name
-        """Decline the hint, as `poll` does."""
-        return False
+        if self._at_once:
+            self._submit(lambda: unblock(outbox.tenant(tenant_id).effects, outbox.runtime.hints))
 
     @contextmanager
     def taken(self) -> Iterator[bool]:

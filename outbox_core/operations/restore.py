@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Protocol
 
-from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.model.hints import Hints
 from outbox_core.errors import TransientError
 from outbox_core.events.drain import drain_step
 from outbox_core.events.scheduling import fire_schedules
@@ -47,7 +47,7 @@ def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, reque
     """
     # The writers of gaps are gone, and a failing event can be replayed, so the drain waits for neither.
     limits = replace(runtime.limits, op_timeout=_MOMENT, gap_grace=2 * _MOMENT, poison_interval=_MOMENT, poison_ticks=1)
-    runtime = replace(runtime, hints=NoHints())
+    runtime = replace(runtime, hints=Hints())
     counts = Counter(counters=sum(map(writer.lift_counters, writer.tenants())), effects=0, consumers=0)
     while fire_schedules(store, runtime, strict=True):
         pass

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import logging
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.admin.retention import Pass, prune_events
 from outbox_core.common.ids import require_id
-from outbox_core.engine.model.hints import NoHints
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.handlers import observers
 from outbox_core.telemetry.context import bound
@@ -34,13 +32,13 @@ class WorkerMethods(Wiring):
     """The worker's part of `Outbox`. An invalid id, as from a damaged document, is logged and ignored."""
 
     def drain_tick(self) -> None:
-        """Tell `offers` about every tenant with undrained events."""
+        """Announce every tenant with undrained events."""
         from outbox_core.worker.upkeep.ticks import dispatch_drains
 
         self._effects_tick("the check for new events", dispatch_drains)
 
     def sweep_tick(self) -> None:
-        """Fire schedules, and tell `offers` about every tenant with due effects."""
+        """Fire schedules, and announce every tenant with due effects."""
         from outbox_core.worker.upkeep.ticks import dispatch_slices
 
         self._effects_tick("the check for due work", dispatch_slices)
@@ -54,7 +52,7 @@ class WorkerMethods(Wiring):
     def _effects_tick(self, description: str, tick: Callable[[Store, Runtime], object]) -> None:
         if self._process.store is not None:
             with self._task_scope(description):
-                tick(self.store, self._dispatch_runtime)
+                tick(self.store, self.runtime)
 
     def drain_tenant(self, tenant: object) -> DrainReport | None:
         """Drain one tenant for about SLICE_TIME. Returns None if it is paused or an argument is invalid."""
@@ -92,7 +90,7 @@ class WorkerMethods(Wiring):
         from outbox_core.lifecycle.ticks import dispatch_polls
 
         with self._task_scope("the check for due consumers", lifecycle=True):
-            dispatch_polls(self.lifecycle, self._dispatch_runtime)
+            dispatch_polls(self.lifecycle, self.runtime)
 
     def prune(self) -> None:
         """Start deleting old lifecycle events, and old events and audit records if configured."""
@@ -100,7 +98,7 @@ class WorkerMethods(Wiring):
 
         with self._task_scope("pruning"):
             for what, database in self._streams.items():
-                if not prune_lifecycle(database, self._dispatch_runtime, what):
+                if not prune_lifecycle(database, self.runtime, what):
                     continue
                 if database is self._process.store:
                     self.prune_more("events", "", [])
@@ -114,11 +112,11 @@ class WorkerMethods(Wiring):
         with self._task_scope("pruning"):
             audited = {f"{name}.audit": one for name, one in self._streams.items()}
             if database := self._streams.get(what):
-                prune_streams(database, self._dispatch_runtime, start)
+                prune_streams(database, self.runtime, start)
             elif what == "events" and self._process.store and (keep := self._settings.event_retention):
-                prune_events(self.store.maintenance.retention, self._dispatch_runtime, start, keep)
+                prune_events(self.store.maintenance.retention, self.runtime, start, keep)
             elif (keep := self._settings.audit_retention) and (database := audited.get(what)):
-                prune_audit(database, self._dispatch_runtime, start, keep)
+                prune_audit(database, self.runtime, start, keep)
 
     @property
     def _streams(self) -> dict[str, LifecycleDatabase]:
@@ -130,7 +128,7 @@ class WorkerMethods(Wiring):
 
         if tenant_id := _valid_id(tenant, "tenant"):
             with self._task_scope(f"waking the consumers of tenant {tenant_id}", lifecycle=True):
-                wake_consumers(self.lifecycle.tenant(tenant_id), self._dispatch_runtime)
+                wake_consumers(self.lifecycle.tenant(tenant_id), self.runtime)
 
     def poll_consumer(self, tenant: object, consumer: object) -> PollReport | None:
         """Deliver events to one consumer for about a second, and dispatch another poll if more remain.
@@ -149,7 +147,7 @@ class WorkerMethods(Wiring):
         with bound(**log_fields), self._task_scope(description, lifecycle=True):
             report = observe_lifecycle(store, self.runtime, observer)
         if report.more:
-            self._offers.poll(store.tenant_id, observer.consumer_id)
+            self.runtime.hints.poll(store.tenant_id, observer.consumer_id)
         return report
 
     def _for_tenant(
@@ -163,7 +161,7 @@ class WorkerMethods(Wiring):
             bound(tenant=store.tenant_id, worker=self.runtime.worker),
             self._task_scope(f"{description} of tenant {store.tenant_id}"),
         ):
-            return work(store, self._dispatch_runtime)
+            return work(store, self.runtime)
 
     @contextmanager
     def _task_scope(self, description: str, *, lifecycle: bool = False) -> Iterator[None]:
@@ -174,11 +172,6 @@ class WorkerMethods(Wiring):
         except OutboxError as error:
             _logger.warning("%s ended early, and will be repeated: %s", description, error)
             raise
-
-    @property
-    def _dispatch_runtime(self) -> Runtime:
-        runtime = self.runtime
-        return runtime if isinstance(self._offers, NoHints) else replace(runtime, hints=self._offers)
 
 
 def _valid_id(value: object, what: str) -> str:

@@ -25,7 +25,7 @@ from pymongo import _csot
 from outbox_core.common.background import result_within
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntropy
-from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.mongo.client import connect, may_interrupt
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import BotOverstayedError
@@ -175,7 +175,7 @@ class Deployment:
         self.surroundings: dict[str, Any] = {
             "clock": clock,
             "entropy": entropy,
-            "hints": NoHints(),
+            "hints": Hints(),
             "limits": self.limits,
         }
 

@@ -19,7 +19,7 @@ from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemEntropy
 from outbox_core.engine.extending import Kind
 from outbox_core.engine.model.effect import TASK, NewTask
-from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.model.job import Job
 from outbox_core.engine.model.outcomes import Delivered
 from outbox_core.engine.model.states import State
@@ -88,7 +88,7 @@ class Worker:
     def __init__(self, name, tenant, clock):
         kinds = {TASK: Greetings()}
         self.runtime = EngineRuntime(
-            worker=name, kinds=lambda: kinds, clock=clock, entropy=SystemEntropy(), hints=NoHints(), limits=LIMITS
+            worker=name, kinds=lambda: kinds, clock=clock, entropy=SystemEntropy(), hints=Hints(), limits=LIMITS
         )
         self.tenant = tenant
         self.stores = {tenant.tenant_id: tenant}.get

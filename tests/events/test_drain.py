@@ -12,7 +12,7 @@ import pytest
 
 from outbox_core.boards.model import Card
 from outbox_core.common.ids import join_key
-from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import EventConflictError, InvalidInputError, TransientError
 from outbox_core.events.drain import Step, drain_tenant
@@ -446,7 +446,7 @@ def test_disabling_the_last_subscription_strands_neither_events_nor_effects(harn
     harness.hints.sent.clear()
     assert dispatch_drains(harness.store, runtime) == 1
     assert dispatch_slices(harness.store, runtime) == 1
-    assert harness.hints.sent == [("drain", ACME, None), ("slice", ACME, None)]
+    assert harness.hints.sent == [("turn", ACME, None), ("slice", ACME, None)]
     report = drain_tenant(store, runtime)
     assert report is not None
     assert report.step is Step.CAUGHT_UP
@@ -557,7 +557,7 @@ def test_an_append_hints_only_where_it_turned_the_tenant_undrained(harness: Harn
 
 
 def test_a_hint_that_is_not_taken_does_not_prevent_a_drain(harness: Harness) -> None:
-    store, runtime = harness.acme, replace(harness.runtime(), hints=NoHints())
+    store, runtime = harness.acme, replace(harness.runtime(), hints=Hints())
     append(store, runtime, "a")
     assert dispatch_drains(harness.store, runtime) == 0
     assert drain(store, runtime).step is Step.CAUGHT_UP

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import SecretStr
 
-from outbox_core.engine.model.hints import NoHints
 from outbox_core.errors import OutboxError
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.outbox import Outbox
@@ -43,7 +42,7 @@ class Door:
             update={"limits": harness.limits, "github_secret": None if secret is None else SecretStr(secret)}
         )
         self.runtime = harness.runtime({"bot": self._bot})
-        self.outbox = Outbox(settings, hints=NoHints(), offers=harness.hints, stopping=lambda: False)
+        self.outbox = Outbox(settings, stopping=lambda: False)
         self.outbox._resources.swap(
             ProcessResources(
                 harness.store, self.runtime, StoredMeters(lambda: harness.store.metrics, harness.clock), lambda: None

@@ -137,7 +137,6 @@ class World:
         """Let beat's ticks come, and play what they offer. No tick may fail: all tenants wait for it."""
         self.harness.hints.sent.clear()
         self.harness.database["ticks"].update_many({"next_at": {"$type": "date"}}, {"$set": {"next_at": EPOCH}})
-        self.outbox._offers = self.harness.hints
         self.outbox.drain_tick()
         self.outbox.repair_undrained()
         self.outbox.sweep_tick()
@@ -145,9 +144,9 @@ class World:
             with self.told(spare=tenant == ACME):
                 observe_lifecycle(self.harness.store.tenant(tenant), self.runtime, self.observer)
         prune_lifecycle(self.harness.store, self.runtime)
-        for kind, tenant, _token in list(self.harness.hints.sent):
+        for kind, tenant, _ in list(self.harness.hints.sent):
             with self.told(spare=tenant == ACME):
-                if kind in {"drain", "turn"} and self.outbox.drain_tenant(tenant) is None:
+                if kind == "turn" and self.outbox.drain_tenant(tenant) is None:
                     continue
                 if kind in {"turn", "slice"}:
                     self.outbox.run_slice(tenant)

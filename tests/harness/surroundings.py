@@ -8,6 +8,7 @@ from threading import Lock
 from typing import TYPE_CHECKING
 
 from outbox_core.boards.projectors import Projector
+from outbox_core.engine.model.hints import Hints
 from outbox_core.events.bots import Bot
 from outbox_core.feature_runtime import Runtime
 from outbox_core.kinds import all_kinds
@@ -81,34 +82,31 @@ class CountingEntropy:
         return 1.0
 
 
-class RecordingHints:
-    """Keeps the hints that were sent: ("drain", "turn" or "slice", tenant, token), and for lifecycle.
+class RecordingHints(Hints):
+    """Keeps hints as (kind, tenant, consumer). The kinds are "turn", "slice", "poll" and "wake".
 
-    Those are ("poll", tenant, consumer) and ("wake", tenant, None).
+    A "slice" is for effects that are due now in the default queue. Other hints are lost. Only a "poll" has a consumer.
     """
 
     def __init__(self) -> None:
         self.sent: list[tuple[str, str, str | None]] = []
 
-    def drain(self, tenant_id: str, token: str | None = None) -> bool:
-        self.sent.append(("drain", tenant_id, token))
+    def turn(self, tenant_id: str) -> bool:
+        self.sent.append(("turn", tenant_id, None))
         return True
 
-    def turn(self, tenant_id: str, token: str | None = None) -> bool:
-        self.sent.append(("turn", tenant_id, token))
-        return True
-
-    def slice(self, tenant_id: str, token: str | None) -> bool:
-        self.sent.append(("slice", tenant_id, token))
+    def tasks(self, tenant_id: str, queue: str, delay_s: float) -> bool:
+        if queue or delay_s:
+            return False
+        self.sent.append(("slice", tenant_id, None))
         return True
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:
         self.sent.append(("poll", tenant_id, consumer_id))
         return True
 
-    def wake(self, tenant_id: str) -> bool:
+    def wake(self, tenant_id: str) -> None:
         self.sent.append(("wake", tenant_id, None))
-        return True
 
 
 class KnownProjectors:

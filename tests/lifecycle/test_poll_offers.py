@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.model.hints import Hints
 from outbox_core.lifecycle.consumers import Poll, Start
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.states import retry_delay
@@ -150,7 +150,7 @@ def test_polls_are_dispatched_once_and_only_for_known_observers_with_any_number_
 @pytest.mark.promise("L17")
 def test_an_offer_and_a_wake_up_that_are_lost_are_made_again(harness: Harness) -> None:
     store, cache = harness.acme, Cache()
-    lossy = replace(knowing(harness, observer(cache)), hints=NoHints())
+    lossy = replace(knowing(harness, observer(cache)), hints=Hints())
     runtime = knowing(harness, observer(cache))
     watched(store, harness.runtime(), 2)
     harness.advance(TICK)

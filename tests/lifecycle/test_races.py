@@ -16,7 +16,7 @@ import pytest
 from outbox_core.boards.api import Boards
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
-from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.mongo.client import connect
 from outbox_core.feature_runtime import LifecycleListeners, Runtime
 from outbox_core.lifecycle.consumers import Poll, Start
@@ -119,7 +119,7 @@ def _delete_each(url: str, name: str, cards: list[str], gate: Any, told: Any) ->
     limits, clock, notices = Limits(), SystemClock(), Notices()
     database = connect(url, name, limits)
     store = MongoStore(database, limits, clock, SystemEntropy()).tenant(ACME)
-    runtime = new_runtime(clock=clock, entropy=SystemEntropy(), hints=NoHints(), bots=KnownBots({}), listeners=notices)
+    runtime = new_runtime(clock=clock, entropy=SystemEntropy(), hints=Hints(), bots=KnownBots({}), listeners=notices)
     answers: list[datetime | None] = []
     for card_id in cards:
         gate.wait(PATIENCE_S)

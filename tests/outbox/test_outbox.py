@@ -14,38 +14,12 @@ from outbox_core.common.limits import Limits
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
+from tests.harness.surroundings import RecordingHints
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.dev import EmbeddedMongo
-
-
-class Heard:
-    """Hints that are only noted down."""
-
-    def __init__(self) -> None:
-        self.drains: list[tuple[str, str | None]] = []
-        self.turns: list[tuple[str, str | None]] = []
-        self.slices: list[tuple[str, str | None]] = []
-
-    def drain(self, tenant_id: str, token: str | None = None) -> bool:
-        self.drains.append((tenant_id, token))
-        return True
-
-    def turn(self, tenant_id: str, token: str | None = None) -> bool:
-        self.turns.append((tenant_id, token))
-        return True
-
-    def slice(self, tenant_id: str, token: str | None) -> bool:
-        self.slices.append((tenant_id, token))
-        return True
-
-    def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - the port's names
-        return False
-
-    def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - the port's name
-        return False
 
 
 @pytest.fixture
@@ -54,35 +28,35 @@ def settings(mongo_server: EmbeddedMongo, named_databases) -> Settings:
 
 
 @pytest.fixture
-def heard() -> Heard:
-    return Heard()
+def heard() -> RecordingHints:
+    return RecordingHints()
 
 
 @pytest.fixture
-def outbox(settings: Settings, heard: Heard) -> Iterator[Outbox]:
-    outbox = Outbox.from_settings(settings, hints=heard)
+def outbox(settings: Settings, heard: RecordingHints) -> Iterator[Outbox]:
+    outbox = Outbox(settings, hints=heard, stopping=lambda: False)
     outbox.ensure_schema()
     yield outbox
     outbox.close()
 
 
 @pytest.mark.promise("E46")
-def test_an_append_is_numbered_once_and_only_the_first_of_an_idle_tenant_hints(outbox: Outbox, heard: Heard) -> None:
+def test_an_append_is_numbered_once_and_only_the_first_of_an_idle_tenant_hints(outbox, heard):
     first = outbox.append("acme", type="order", event_id="order-1")
     again = outbox.append("acme", type="order", event_id="order-1")
     other = outbox.append("acme", type="order")
     assert (first.seq, first.duplicate) == (1, False)
     assert (again.seq, again.duplicate) == (1, True)
     assert other.seq > 1
-    assert heard.turns == [("acme", None)]
+    assert heard.sent == [("turn", "acme", None)]
 
 
-def test_a_hint_of_the_applications_own_is_sent_at_once_and_names_a_tenant(outbox: Outbox, heard: Heard) -> None:
+def test_a_hint_of_the_applications_own_is_sent_at_once_and_names_a_tenant(outbox, heard):
     outbox.hint("acme")
-    assert heard.turns == [("acme", None)]
+    assert heard.sent == [("turn", "acme", None)]
     with pytest.raises(InvalidInputError, match="tenant"):
         outbox.hint("two words")
-    assert len(heard.turns) == 1
+    assert len(heard.sent) == 1
 
 
 @pytest.mark.promise("E02")

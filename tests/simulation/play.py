@@ -27,9 +27,8 @@ def run_turn(store, runtime):
 
 
 WORK = {
-    "drain": lambda store, runtime, _token=None: drain_tenant(store, runtime),
-    "turn": lambda store, runtime, _token=None: run_turn(store, runtime),
-    "slice": lambda store, runtime, _token=None: run_slice(store, runtime),
+    "turn": run_turn,
+    "slice": run_slice,
 }
 """What a hint of each kind starts."""
 

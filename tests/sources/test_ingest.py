@@ -15,7 +15,7 @@ from outbox_core.boards.model import Card
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
 from outbox_core.engine.model.effect import BOARD, FORGE
-from outbox_core.engine.model.hints import NoHints
+from outbox_core.engine.model.hints import Hints
 from outbox_core.errors import CardNotFoundError, ContentionError, DefinitiveError, InvalidInputError
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.model import Event
@@ -81,12 +81,12 @@ def place(request: pytest.FixtureRequest) -> Iterator[Place]:
     if request.param == "memory":
         clock = MemoryClock()
         memory = MemoryStore(limits, clock=clock, entropy=entropy)
-        yield Place(memory, new_runtime(clock=clock, entropy=entropy, hints=NoHints(), bots=Registry(), limits=limits))
+        yield Place(memory, new_runtime(clock=clock, entropy=entropy, hints=Hints(), bots=Registry(), limits=limits))
         return
     database: Database[dict[str, Any]] = request.getfixturevalue("named_database")
     local = SystemClock()
     store = MongoStore(database, limits, local, entropy)
-    runtime = new_runtime(clock=local, entropy=entropy, hints=NoHints(), bots=Registry(), limits=limits)
+    runtime = new_runtime(clock=local, entropy=entropy, hints=Hints(), bots=Registry(), limits=limits)
     yield Place(store, runtime, database)
 
 

@@ -8,7 +8,7 @@ the path of a poll, read `QueueListener._note_waiting`.
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.engine.dispatch.distributor import Distributor
 from outbox_core.engine.dispatch.messages import Expected, Found, Notice, OthersPolled
@@ -16,6 +16,7 @@ from outbox_core.engine.dispatch.pacing import LeastGap
 from outbox_core.engine.dispatch.peers import EVENTS, isolated_topic
 from outbox_core.engine.dispatch.watcher import Watcher
 from outbox_core.engine.model.effect import DueEffect
+from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.model.stored_queues import TICKS_SUFFIX, StoredQueue
 from outbox_core.engine.run import timings
 from outbox_core.engine.run.loop import POLL_S
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.dispatch.unblocker import Unblocker
     from outbox_core.engine.dispatch.wakeups import Wakeup, Wakeups
     from outbox_core.engine.keys.staged import StagedKey
-    from outbox_core.engine.model.hints import Hints
     from outbox_core.engine.model.polled import Polled, Waiting
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
@@ -38,35 +38,43 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.announcing import Announcing, Inserted
 
 
-class InsertHints:
+class InsertHints(Hints):
     """The hints (notices of new work) for code that inserts effects inside a worker, such as a relay.
 
-    It reports new effects to `on_stored` instead of sending a hint, because change streams announce them. Every other
-    method is that of the wrapped `hints`.
+    It reports new effects to `on_stored` instead of sending a hint, because change streams announce them. The other
+    hints about events and effects go to the wrapped `hints`. Such code sends none about consumers or pruning.
     """
 
     def __init__(self, hints: Hints, on_stored: Callable[[str, str, float], None]) -> None:
         self._hints = hints
         self._on_stored = on_stored
 
-    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - any method of `Hints`
-        return getattr(self._hints, name)
-
-    def due(self, effect: DueEffect) -> None:
+    def due(self, effect: DueEffect) -> bool:
         """Report one effect. If it has just got its ordering key, send a real hint, because no stream reports that."""
-        if effect.took_key and (send := getattr(self._hints, "due", None)):
-            send(effect)
-        else:
+        if not (effect.took_key and self._hints.due(effect)):
             self._on_stored(effect.queue, effect.tenant_id, effect.delay_s)
-
-    def slice(self, tenant_id: str, token: str | None) -> bool:
-        """Report effects in the default queue."""
-        return self.tasks(tenant_id, "", token, 0.0)
-
-    def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:  # noqa: ARG002 - the names in Hints
-        """Report effects that are due in a stored queue after a delay."""
-        self._on_stored(queue, tenant_id, seconds)
         return True
+
+    def tasks(self, tenant_id: str, queue: str, delay_s: float) -> bool:
+        """Report effects that are due in a stored queue after a delay."""
+        self._on_stored(queue, tenant_id, delay_s)
+        return True
+
+    def turn(self, tenant_id: str) -> bool:
+        """Pass the hint on."""
+        return self._hints.turn(tenant_id)
+
+    def permit_freed(self, tenant_id: str, queue: str) -> None:
+        """Pass the hint on."""
+        self._hints.permit_freed(tenant_id, queue)
+
+    def unblock(self, tenant_id: str) -> None:
+        """Pass the hint on."""
+        self._hints.unblock(tenant_id)
+
+    def staged(self, key: StagedKey) -> None:
+        """Pass the hint on."""
+        self._hints.staged(key)
 
 
 class _Selection(NamedTuple):

@@ -17,7 +17,7 @@ from outbox_core.common.ids import task_key
 from outbox_core.engine.limits.claiming.refunds import announce_finished, note_freed
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.flow import LAUNCH_KEYS
-from outbox_core.engine.model.hints import hint_due, hint_queue, hint_tasks, hint_unblock
+from outbox_core.engine.model.hints import hint_due, hint_queue, hint_tasks
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.model.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, UNFINISHED, State
@@ -256,7 +256,7 @@ class OutcomeWriter:
             if effect.call and effect.call.lasting_permit and _ends_lasting_permit(settled):
                 lasting[effect.tenant_id].append(effect.call.lasting_permit)
             if effect.ordering_key and settled.outcome == DropReason.REPLACED:
-                hint_unblock(runtime.hints, effect.tenant_id)  # Another effect of its key may carry its flag now.
+                runtime.hints.unblock(effect.tenant_id)  # Another effect of its key may carry its flag now.
         if with_keys:
             # An ordered launch has also settled others and stored their tasks. Many calls get their keys at once.
             has_group = any(job.gives_keys or job.effect.ordering_key.startswith(LAUNCH_KEYS) for job in with_keys)

@@ -6,7 +6,7 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.model.hints import hint_effect, hint_queue, hint_staged, hint_unblock
+from outbox_core.engine.model.hints import hint_effect, hint_queue
 from outbox_core.engine.model.states import MATERIALIZE
 from outbox_core.errors import OutboxError
 
@@ -54,7 +54,7 @@ def unblock(
         _log.info("could not release the next calls of ordering keys; a periodic check will retry: %s", error)
         return frozenset()
     for tenant_id in unblocked.more:
-        hint_unblock(hints, tenant_id)
+        hints.unblock(tenant_id)
     for key in unblocked.staged:
-        (on_staged or partial(hint_staged, hints))(key)
+        (on_staged or hints.staged)(key)
     return unblocked.queues

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.limits import BLOCKED_WRITE_TIME
 from outbox_core.engine.keys.staged import StagedKey
 from outbox_core.engine.keys.unique import unique_of
-from outbox_core.engine.model.hints import hint_due, hint_tasks, hint_unblock
+from outbox_core.engine.model.hints import hint_due, hint_tasks
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.errors import ContentionError, OutboxError
 from outbox_core.events.staged_events import EventRelay
@@ -54,7 +54,7 @@ def _merge_calls(store: Store, runtime: Runtime, keys: Collection[StagedKey], *,
     hint_due(runtime.hints, done.due)
     hint_tasks(runtime.hints, copying, store.maintenance.estimated_now())
     for tenant_id in sorted(done.ordered_tenants):
-        hint_unblock(runtime.hints, tenant_id)
+        runtime.hints.unblock(tenant_id)
     return set() if done.is_complete else set(keys)
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from weakref import ref
 
 from outbox_core.common.system import retry_transient
-from outbox_core.engine.model.hints import hint_tasks, hint_when
+from outbox_core.engine.model.hints import hint_tasks
 from outbox_core.engine.run.batch_writes import note_batch_write
 from outbox_core.engine.run.running import current_transaction
 from outbox_core.engine.workflows.chord_writes import ChordStarted
@@ -60,7 +60,6 @@ def enqueue_tasks(
     else:
         with store.transactions.adopt(within) as transaction:
             stored = effects.enqueue(tasks, transaction, in_application=True)
-        hint_when(runtime.hints, transaction.has_ended, partial(hint_tasks, runtime.hints, tasks, stored.at))
         note_uncommitted(tasks, lambda: not transaction.has_ended(), stored.expected)
         on_commit = partial(_after_commit, transaction)
     if confirm := _resolve(store, runtime, tasks, stored, stored.duplicates):

@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.admin.pausing import release_paused, resumable_subscriptions, sweep_lifted
 from outbox_core.common.limits import MAX_SHARED_TENANTS, TICK_SHARE
-from outbox_core.engine.limits.claiming.admission import is_closed
 from outbox_core.engine.limits.claiming.upkeep import sweep_limits
-from outbox_core.engine.model.hints import hint_queue, hint_unblock
+from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.scheduling import fire_schedules
@@ -48,7 +47,7 @@ def hint_undrained(store: Store, runtime: Runtime) -> int:
     dispatched = 0
     after = ""
     while page := store.maintenance.undrained_tenants(after, _PAGE):
-        dispatched += sum(runtime.hints.drain(tenant_id, None) for tenant_id in page)
+        dispatched += sum(runtime.hints.turn(tenant_id) for tenant_id in page)
         after = page[-1]
     return dispatched
 
@@ -78,23 +77,14 @@ def unblock_tenants(store: Store, runtime: Runtime) -> None:
         unblock_and_relay(store, runtime, remaining[:MAX_SHARED_TENANTS])
         del remaining[:MAX_SHARED_TENANTS]
     for tenant_id in remaining:
-        hint_unblock(runtime.hints, tenant_id)
+        runtime.hints.unblock(tenant_id)
 
 
 def _dispatch_due(store: Store, runtime: Runtime, queues: Mapping[str, Sequence[str]]) -> int:
-    announced = queues if hasattr(runtime.hints, "tasks") else _as_default_queue(runtime, queues)
-    accepted = [hint_queue(runtime.hints, tenant_id, queue) for queue, due in announced.items() for tenant_id in due]
+    accepted = [hint_queue(runtime.hints, tenant_id, queue) for queue, due in queues.items() for tenant_id in due]
     if _other_queues(runtime, queues):
         _check_consumers(store, runtime)
     return sum(accepted)
-
-
-def _as_default_queue(runtime: Runtime, queues: Mapping[str, Sequence[str]]) -> Mapping[str, Sequence[str]]:
-    """Merge the queues for an `offers` object that has only `slice`. Its program chooses which queues to run."""
-    tenant_ids: list[str] = []
-    for queue, due in queues.items():
-        tenant_ids += [tenant_id for tenant_id in due if not (queue and is_closed(runtime, queue, tenant_id))]
-    return {"": list(dict.fromkeys(tenant_ids))}
 
 
 def _other_queues(runtime: Runtime, stored: Iterable[str]) -> list[str]:
@@ -104,14 +94,13 @@ def _other_queues(runtime: Runtime, stored: Iterable[str]) -> list[str]:
 
 def _check_consumers(store: Store, runtime: Runtime) -> None:
     """Raise an alarm for each named queue that has overdue effects and no worker. A process asks once a minute."""
-    unconsumed = getattr(runtime.hints, "unconsumed", None)
     now = runtime.clock.monotonic()
     due = store.maintenance.due_queues(_QUEUE_CHECK_S)
     overdue = _other_queues(runtime, store.limited_calls.needing_workers(due, _QUEUE_CHECK_S))
-    if not (unconsumed and overdue and runtime.log_throttle.is_time(f"queue check {now // _QUEUE_CHECK_S}", now)):
+    if not (overdue and runtime.log_throttle.is_time(f"queue check {now // _QUEUE_CHECK_S}", now)):
         return
     unlisted = _without_listed_worker(store, overdue)
-    for queue in unconsumed(unlisted) if unlisted else ():
+    for queue in runtime.hints.unconsumed(unlisted) if unlisted else ():
         text = f"queue {queue} has due work, but no worker consumes it; start a worker with -Q {queue}"
         runtime.meters.alarm(Alarm.UNCONSUMED_QUEUE, queue, text)
         if runtime.log_throttle.is_time(text, now):

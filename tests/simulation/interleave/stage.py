@@ -8,6 +8,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.store.protocols import Settled
 from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
@@ -16,7 +17,7 @@ from outbox_core.lifecycle.store import StreamPage
 from outbox_core.stores.memory.store import MemoryStore
 from tests.harness.base import ACME
 from tests.harness.faults import FaultyStore, When
-from tests.harness.surroundings import CountingEntropy, KnownBots, new_runtime
+from tests.harness.surroundings import CountingEntropy, KnownBots, RecordingHints, new_runtime
 from tests.harness.twin import TwinHarness
 from tests.oracle import Evidence, Execution, Promise, Rule, judge, judge_progress
 from tests.simulation.play import WORK
@@ -63,29 +64,11 @@ class ActorClock:
         return self._server.monotonic() + seconds / self._rate
 
 
-class Messages:
-    """The hints of one process; the stage keeps them in the order in which they were sent."""
+class Messages(RecordingHints):
+    """The hints of all processes, in the order in which they were sent. Those for consumers are lost."""
 
-    def __init__(self, stage: Stage) -> None:
-        self._stage = stage
-
-    def drain(self, tenant_id: str, token: str | None = None) -> bool:
-        self._stage.messages.append(("drain", tenant_id, token))
-        return True
-
-    def turn(self, tenant_id: str, token: str | None = None) -> bool:
-        self._stage.messages.append(("turn", tenant_id, token))
-        return True
-
-    def slice(self, tenant_id: str, token: str | None) -> bool:
-        self._stage.messages.append(("slice", tenant_id, token))
-        return True
-
-    def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - the port's names
-        return False
-
-    def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - the port's name
-        return False
+    poll = Hints.poll
+    wake = Hints.wake
 
 
 class SteppedStore(FaultyStore):
@@ -350,7 +333,8 @@ class Stage:
         self.database = self.harness._twin.storage
         self.clocks: dict[str, ActorClock] = {}
         self.stores: dict[str, Store] = {}
-        self.messages: list[tuple[str, str, str | None]] = []
+        self.hints = Messages()
+        self.messages = self.hints.sent
         self.rules: tuple[Rule, ...] = ()
         self.executions: list[Execution] = []
         self.acknowledged: set[str] = set()
@@ -381,7 +365,7 @@ class Stage:
         return new_runtime(
             clock=self.harness.clock,
             entropy=self.harness.entropy,
-            hints=Messages(self),
+            hints=self.hints,
             bots=KnownBots(self.bots),
             limits=self.limits,
         )
@@ -435,7 +419,7 @@ class Stage:
         runtime = new_runtime(
             clock=clock,
             entropy=entropy,
-            hints=Messages(self),
+            hints=self.hints,
             bots=KnownBots(self.bots),
             # Full batches, and no thread that the scheduler does not control.
             limits=self.harness.runtime().limits,

@@ -24,11 +24,10 @@ def insert(harness, tenants, queues, due_in=-HOUR, count=1, **fields):
 def sweep(harness):
     """Return the queues and tenants that a sweep announces."""
     named = []
-    harness.hints.sent.clear()
-    harness.hints.tasks = lambda tenant, queue, *_: named.append((queue, tenant))
+    harness.hints.tasks = lambda tenant, queue, _: not named.append((queue, tenant))
     harness.database["ticks"].delete_many({})
     dispatch_slices(harness.store, harness.runtime())
-    return [("", tenant) for _, tenant, _ in harness.hints.sent] + named
+    return named
 
 
 def keys_read(harness):
@@ -89,10 +88,3 @@ def test_a_malformed_due_time_in_any_queue_is_announced_in_the_default_queue(mon
     insert(mongo_harness, "a", [""], not_before=time)
     insert(mongo_harness, "b", ["reports"], not_before=time)
     assert sorted(sweep(mongo_harness)) == [("", "a"), ("", "b")]
-
-
-def test_offers_without_a_tasks_method_are_told_about_every_due_tenant(mongo_harness):
-    insert(mongo_harness, "a", ["", "reports"])
-    insert(mongo_harness, "b", ["reports"])
-    dispatch_slices(mongo_harness.store, mongo_harness.runtime())
-    assert mongo_harness.hints.sent == [("slice", "a", None), ("slice", "b", None)]

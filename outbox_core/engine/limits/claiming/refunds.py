@@ -11,7 +11,7 @@ from outbox_core.engine.limits.limiters import TENANT_LIMIT, Unused
 from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.limits.quotas import HoldOnly, limit_of
 from outbox_core.engine.limits.survey import Source
-from outbox_core.engine.model.hints import hint_permit, hint_queue
+from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.runnable import drop_reason, is_stored_call_expired
@@ -39,7 +39,7 @@ def note_freed(runtime: EngineRuntime, effect: Effect) -> None:
     if rules.may_park:
         refs = rules.refs(effect.tenant_id, effect.charges)
         runtime.backlogs[rules.queue].freed.extend(ref for ref in refs if ref.quota.is_divided)
-    hint_permit(runtime.hints, effect.tenant_id, str(effect.queue))
+    runtime.hints.permit_freed(effect.tenant_id, str(effect.queue))
 
 
 def announce_finished(effects: EffectWriter, hints: Hints, tenant_id: str, permits: Collection[LastingPermit]) -> None:
@@ -51,7 +51,7 @@ def announce_finished(effects: EffectWriter, hints: Hints, tenant_id: str, permi
     for queue in {permit.queue for permit in divided}:
         hint_queue(hints, ANY_TENANT, str(StoredQueue.parse(queue).parked))
     for queue in {permit.queue for permit in permits}:
-        hint_permit(hints, tenant_id, queue)
+        hints.permit_freed(tenant_id, queue)
 
 
 def refund(store: EngineStore, runtime: EngineRuntime, jobs: Sequence[Job]) -> None:
