@@ -50,7 +50,7 @@ def check(ctx: click.Context, /, *, task_ids: tuple[str, ...], yes: bool, as_jso
     filters = TaskFilter(**terms)
     with opened() as outbox:
         query = filters.query(outbox, *task_ids)
-        total = query.count_open_waits()
+        total = query.count_started()
         if not total:
             filters.report_unknown(outbox)
         elif not yes:
@@ -59,7 +59,7 @@ def check(ctx: click.Context, /, *, task_ids: tuple[str, ...], yes: bool, as_jso
         with contextlib.redirect_stdout(sys.stderr):
             load_handlers(outbox)
             with progress_bar("check", lambda: total, hidden=as_json) as progress, ctrl_c() as stopping:
-                report = TaskChecker(outbox).check(query.with_open_waits(), progress, stopping)
+                report = TaskChecker(outbox).check(query.started(), progress, stopping)
     _print_report(report, as_json=as_json)
     is_incomplete = not report.ended or (report.other_services and (task_ids or filters.name))
     is_in_doubt = any(task_ids or group.place != RUNNING for group in report.unchecked.values())

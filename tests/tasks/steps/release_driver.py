@@ -189,7 +189,7 @@ class ReleaseDriver:
         """Do what `outbox tasks check` does, with the code of a release."""
         before, live = self._documents(), self.live
         self.live, self._is_checking = (release,), True
-        tasks = self.outbox.find_tasks().with_open_waits()
+        tasks = self.outbox.find_tasks().started()
         report = TaskChecker(self.kit.outbox).check(tasks, lambda _: None, lambda: False)
         self.live, self._is_checking = live, False
         named = {task_id for group in report.departures.values() for task_id in group.task_ids}

@@ -435,6 +435,14 @@ def test_the_check_finds_a_deleted_old_path(service, cli, how):
     assert places(cli) == ["a path without step 'bill'"]
 
 
+def test_a_failed_call_has_started_but_has_no_open_wait(service):
+    service.start(lambda step: step.wait_for("go"), task_id="two")
+    start(service, "failure", partial(steps, service, "bill"))
+    query = service.outbox.find_tasks()
+    assert (query.count_started(), query.count_open_waits()) == (2, 1)
+    assert [row.task_id for row in query.with_open_waits()] == ["two"]
+
+
 def test_the_check_finds_a_deleted_patch(service, cli):
     def code(step, *, has_patch):
         if has_patch:
