@@ -6,7 +6,7 @@ Editing `interval_seconds` or `expires_seconds` changes no timing.
 They repeat the defaults of `Limits` in outbox_core/common/limits.py, and a test keeps them equal.
 To change an interval, use the setting that `limit` names. To change the expiry, use TICK_EXPIRY.
 
-A worker's `Ticker` calls the method of `Outbox` that has the task's name; see outbox_core/worker/api.py.
+A worker's `Ticker` calls the method of `Outbox` that has the task's name; see outbox_core/operations/upkeep/api.py.
 These functions then do the work:
 
 - drain: `dispatch_drains` announces the tenants that have undrained events.
@@ -15,7 +15,7 @@ These functions then do the work:
 - consumers: `dispatch_polls` requests a poll of each consumer that is due and has work.
 - prune: `prune_lifecycle` starts deleting old lifecycle events. Old events and audit records follow, if configured.
 
-The first three are in outbox_core/worker/upkeep/ticks.py, and the others in outbox_core/lifecycle/ticks.py.
+The first three are in outbox_core/operations/upkeep/ticks.py, and the others in outbox_core/observers/ticks.py.
 """
 
 from typing import NamedTuple

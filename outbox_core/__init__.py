@@ -8,9 +8,6 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.library_errors import explaining_missing_names
 
 if TYPE_CHECKING:
-    from outbox_core.admin.dead_letters import DeadLetter as DeadLetter
-    from outbox_core.admin.dead_letters import SettleReport as SettleReport
-    from outbox_core.admin.pausing import Resumed as Resumed
     from outbox_core.boards.api import Boards as Boards
     from outbox_core.boards.changes import CardChanged as CardChanged
     from outbox_core.boards.changes import ColumnChanged as ColumnChanged
@@ -22,8 +19,11 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.batches import Batch as Batch
     from outbox_core.engine.model.batches import BatchCall as BatchCall
     from outbox_core.engine.model.causes import Cause as Cause
+    from outbox_core.engine.model.dead_letters import DeadLetter as DeadLetter
+    from outbox_core.engine.model.dead_letters import SettleReport as SettleReport
     from outbox_core.engine.pauses.scopes import Pause as Pause
     from outbox_core.engine.run.slice import SliceReport as SliceReport
+    from outbox_core.engine.telemetry.context import log_context as log_context
     from outbox_core.errors import AccessDeniedError as AccessDeniedError
     from outbox_core.errors import AskRefusedError as AskRefusedError
     from outbox_core.errors import BoardNotFoundError as BoardNotFoundError
@@ -48,8 +48,6 @@ if TYPE_CHECKING:
     from outbox_core.errors import TransientError as TransientError
     from outbox_core.errors import UnclearCommitError as UnclearCommitError
     from outbox_core.events.append import Appended as Appended
-    from outbox_core.events.bots import Run as Run
-    from outbox_core.events.drain import DrainReport as DrainReport
     from outbox_core.events.following.follower import FollowedEvent as FollowedEvent
     from outbox_core.events.model import Event as Event
     from outbox_core.events.schedules import Schedule as Schedule
@@ -59,14 +57,14 @@ if TYPE_CHECKING:
     from outbox_core.handlers import bot as bot
     from outbox_core.handlers import observer as observer
     from outbox_core.handlers import projector as projector
-    from outbox_core.lifecycle.api import Consumers as Consumers
-    from outbox_core.lifecycle.api import Rows as Rows
-    from outbox_core.lifecycle.consumers import PollReport as PollReport
-    from outbox_core.lifecycle.consumers import Start as Start
-    from outbox_core.lifecycle.events import LifecycleEvent as LifecycleEvent
-    from outbox_core.lifecycle.observers import Observation as Observation
-    from outbox_core.lifecycle.observers import Observer as Observer
-    from outbox_core.lifecycle.observers import Reconciliation as Reconciliation
+    from outbox_core.observers.api import Consumers as Consumers
+    from outbox_core.observers.api import Rows as Rows
+    from outbox_core.observers.consumers import PollReport as PollReport
+    from outbox_core.observers.consumers import Start as Start
+    from outbox_core.observers.events import LifecycleEvent as LifecycleEvent
+    from outbox_core.observers.observers import Observation as Observation
+    from outbox_core.observers.observers import Observer as Observer
+    from outbox_core.observers.observers import Reconciliation as Reconciliation
     from outbox_core.operations.audit.report import AuditReport as AuditReport
     from outbox_core.operations.backfill.report import BackfillReport as BackfillReport
     from outbox_core.operations.dead_letters import DeadLetters as DeadLetters
@@ -81,16 +79,18 @@ if TYPE_CHECKING:
     from outbox_core.outbox import Outbox as Outbox
     from outbox_core.sources.deliveries import Ignored as Ignored
     from outbox_core.sources.ingest import Ingested as Ingested
+    from outbox_core.subscriptions.bots import Run as Run
+    from outbox_core.subscriptions.drain import DrainReport as DrainReport
+    from outbox_core.subscriptions.pausing import Resumed as Resumed
     from outbox_core.tasks.output.model import OutputItem as OutputItem
     from outbox_core.tasks.output.model import OutputPage as OutputPage
     from outbox_core.tasks.protocols import TaskResult as TaskResult
     from outbox_core.tasks.protocols import TaskSignature as TaskSignature
     from outbox_core.tasks.protocols import TypedTask as TypedTask
-    from outbox_core.tasks.steps.received import Signal as Signal
+    from outbox_core.tasks.signals.model import Signal as Signal
     from outbox_core.tasks.task import DurableTask as DurableTask
     from outbox_core.tasks.typed import AsyncDurableTask as AsyncDurableTask
     from outbox_core.tasks.typed import durable_task as durable_task
-    from outbox_core.telemetry.context import log_context as log_context
     from outbox_core.telemetry.metrics import Overview as Overview
     from outbox_core.worker.celery.install import install as install
     from outbox_core.worker.lifecycle_consumer import LifecycleConsumer as LifecycleConsumer
@@ -102,9 +102,9 @@ _EXPORTS = {
     "boards.projectors": "Projection",
     "engine.model.batches": "Batch BatchCall",
     "engine.model.causes": "Cause",
-    "admin.dead_letters": "DeadLetter SettleReport",
+    "engine.model.dead_letters": "DeadLetter SettleReport",
     "engine.pauses.scopes": "Pause",
-    "admin.pausing": "Resumed",
+    "subscriptions.pausing": "Resumed",
     "engine.limits.quotas": "Limit LimitUse",
     "errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
     "DefinitiveError EffectNotFoundError InvalidInputError LimitNotFoundError OutboxError RetryLater "
@@ -112,18 +112,18 @@ _EXPORTS = {
     "RowNotFoundError ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError "
     "OutboxWarning RetryLaterExceededError StrictModeError UnclearCommitError",
     "events.append": "Appended",
-    "events.bots": "Run",
-    "events.drain": "DrainReport",
+    "subscriptions.bots": "Run",
+    "subscriptions.drain": "DrainReport",
     "events.following.follower": "FollowedEvent",
     "events.model": "Event",
     "events.schedules": "Schedule",
     "events.subscriptions": "Match Subscription",
     "events.transaction": "OutboxTransaction",
     "handlers": "bot observer projector",
-    "lifecycle.api": "Consumers Rows",
-    "lifecycle.consumers": "PollReport Start",
-    "lifecycle.events": "LifecycleEvent",
-    "lifecycle.observers": "Observation Observer Reconciliation",
+    "observers.api": "Consumers Rows",
+    "observers.consumers": "PollReport Start",
+    "observers.events": "LifecycleEvent",
+    "observers.observers": "Observation Observer Reconciliation",
     "operations.audit.report": "AuditReport",
     "operations.backfill.report": "BackfillReport",
     "operations.dead_letters": "DeadLetters WholeLetter",
@@ -135,11 +135,11 @@ _EXPORTS = {
     "sources.deliveries": "Ignored",
     "sources.ingest": "Ingested",
     "tasks.output.model": "OutputItem OutputPage",
-    "tasks.steps.received": "Signal",
+    "tasks.signals.model": "Signal",
     "tasks.task": "DurableTask",
     "tasks.protocols": "TaskResult TaskSignature TypedTask",
     "tasks.typed": "AsyncDurableTask durable_task",
-    "telemetry.context": "log_context",
+    "engine.telemetry.context": "log_context",
     "telemetry.metrics": "Overview",
     "worker.celery.install": "install",
     "worker.lifecycle_consumer": "LifecycleConsumer",

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.projectors import Projector
     from outbox_core.engine.runtime import Handler
-    from outbox_core.events.bots import Bot
-    from outbox_core.lifecycle.consumers import PollReport
-    from outbox_core.lifecycle.events import LifecycleEvent
-    from outbox_core.lifecycle.observers import Observer
+    from outbox_core.observers.consumers import PollReport
+    from outbox_core.observers.events import LifecycleEvent
+    from outbox_core.observers.observers import Observer
+    from outbox_core.subscriptions.bots import Bot
+    from outbox_core.tasks.lifespan import Lifespan
     from outbox_core.tasks.registry import TaskHandler, Tasks
-    from outbox_core.tasks.running.lifespan import Lifespan
 
 
 class LifecycleListeners:

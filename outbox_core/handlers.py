@@ -17,8 +17,8 @@ from outbox_core.common.user_code import catchable, is_async, require_synchronou
 from outbox_core.engine.limits.quotas import Limit, LimitUse
 from outbox_core.engine.model.flow import NO_FLOW, Flow, RetryPolicy
 from outbox_core.errors import ConfigurationError, InvalidInputError
-from outbox_core.events.bots import Bot
-from outbox_core.lifecycle.observers import Observer
+from outbox_core.observers.observers import Observer
+from outbox_core.subscriptions.bots import Bot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Duration, Limits
     from outbox_core.engine.model.batches import Batch
     from outbox_core.events.model import Event
-    from outbox_core.lifecycle.observers import Reconciliation
+    from outbox_core.observers.observers import Reconciliation
 
 _Function = TypeVar("_Function", bound="Callable[..., Any]")
 _Handler = TypeVar("_Handler", bound=Bot | Projector | Observer)
@@ -197,7 +197,7 @@ def observer(
     observers may receive one event twice, or a whole batch if `idempotent` is set. Raises ConfigurationError if the id
     is taken or looks unstable across restarts, or if the function is unsuitable.
     """
-    from outbox_core.lifecycle.consumers import Start, require_consumer_id  # noqa: PLC0415 - senders do not need it
+    from outbox_core.observers.consumers import Start, require_consumer_id  # noqa: PLC0415 - senders do not need it
 
     def register(function: _Function) -> _Function:
         if start not in set(Start):

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 @cache
 def all_kinds() -> Mapping[str, Kind]:
     """Return the kinds, for `Runtime.kinds`. Their code is imported on first use, because a sender runs no work."""
-    from outbox_core.events.kind import Launches  # noqa: PLC0415 - see above
-    from outbox_core.tasks.running.kind import Calls  # noqa: PLC0415 - see above
+    from outbox_core.running.kind import Calls  # noqa: PLC0415 - see above
+    from outbox_core.subscriptions.kind import Launches  # noqa: PLC0415 - see above
 
     # Their parameters have the features' types, which are narrower than those of the protocol.
     return cast("Mapping[str, Kind]", {TASK: Calls(), LAUNCH: Launches()})

@@ -7,23 +7,18 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
 from outbox_core.engine.model.states import State
 from outbox_core.engine.store.handles import EngineGroup, EngineMaintenance, EngineStore
-from outbox_core.lifecycle.store import CardEntities, LifecycleMaintenance
+from outbox_core.observers.store.protocols import CardEntities, LifecycleMaintenance
 from outbox_core.telemetry.metrics import MetricsStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.admin.effects import AdministeredEffects
-    from outbox_core.admin.limit_store import LimitAdmin
-    from outbox_core.admin.operator_request import OperatorRequest
-    from outbox_core.admin.pause_store import PauseStore
-    from outbox_core.admin.workflow_reads import WorkflowReads
-    from outbox_core.admin.write_refusals import WriteProbe
     from outbox_core.boards.model import BoardStore, CardStore
     from outbox_core.common.transactions import Transaction, Transactions
     from outbox_core.engine.limits.charges import Charges
     from outbox_core.engine.limits.quotas import Quota
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.outcomes import RunRecord
     from outbox_core.engine.model.server_clock import FutureTimes
     from outbox_core.engine.model.stored import StoredEffect
@@ -31,13 +26,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.store.protocols import EffectWriter
     from outbox_core.engine.workflows.steps import Answer
-    from outbox_core.events.data import EventData
     from outbox_core.events.following.store import EventFeed
     from outbox_core.events.model import Event, LogEntry, Undecodable
-    from outbox_core.events.run_records import RunRecords
     from outbox_core.events.schedules import ScheduleStore
-    from outbox_core.events.search import EventSearch
-    from outbox_core.events.store import (
+    from outbox_core.events.store.model import (
         Cursor,
         DeclarationStore,
         DrainProgress,
@@ -46,16 +38,24 @@ if TYPE_CHECKING:
         StagedEventStore,
         SubscriptionStore,
     )
+    from outbox_core.events.store.pauses_protocol import PauseStore
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.lifecycle.events import LifecycleEvent
-    from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
-    from outbox_core.tasks.data import TaskData
+    from outbox_core.observers.events import LifecycleEvent
+    from outbox_core.observers.store.protocols import ConsumerStore, LifecycleStream
+    from outbox_core.operations.events.store.model import EventSearch
+    from outbox_core.operations.events.store.protocol import EventData
+    from outbox_core.operations.health.write_refusals import WriteProbe
+    from outbox_core.operations.limits.store.model import LimitAdmin
+    from outbox_core.operations.retention.run_records import RunRecords
+    from outbox_core.operations.tasks.store.protocol import TaskData
+    from outbox_core.operations.tasks.store.workflows_protocol import WorkflowReads
     from outbox_core.tasks.output.flushing import Flusher
     from outbox_core.tasks.output.model import OutputStore
     from outbox_core.tasks.output.polling import OutputPoller
     from outbox_core.tasks.parameters import KnownParameters
     from outbox_core.tasks.periodic.stored import TaskScheduleStore
     from outbox_core.tasks.scan import CountsBySubscription, ErrorCount, PathCount, ScanExtent, TaskPosition, TaskScan
+    from outbox_core.tasks.store.effects.model import AdministeredEffects
 
     IdsByTenant = Mapping[str, Collection[str]]
 

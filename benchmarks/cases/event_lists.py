@@ -10,7 +10,7 @@ from typing import Any
 from benchmarks.bench import Bench, Case, Outcome, Table
 from benchmarks.figures import number
 from benchmarks.outbox_stage import OutboxStage, outbox_stage
-from outbox_core.stores.mongo.schema import STEPS
+from outbox_core.schema.steps import STEPS
 
 _TENANTS = 100
 _PER_TENANT_AND_WRITE = 100

@@ -20,7 +20,7 @@ from benchmarks.figures import Spread, number, ratios
 from benchmarks.outbox_stage import outbox_stage
 from outbox_core.cli import outbox as command_line
 from outbox_core.dev import celery_programs as programs
-from outbox_core.stores.codec.task_runs import TOTALS
+from outbox_core.telemetry.runs_codec import TOTALS
 
 if TYPE_CHECKING:
     from pymongo.database import Database

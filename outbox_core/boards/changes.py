@@ -15,9 +15,9 @@ from outbox_core.engine.model.effect import BOARD, Attributes, Snapshot
 from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.transaction import retry_transaction, write_with_event
-from outbox_core.events.unjoined import check_no_transaction
-from outbox_core.lifecycle.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, PriorStatus
-from outbox_core.lifecycle.observers import forbid_in_observer
+from outbox_core.observers.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, PriorStatus
+from outbox_core.observers.observers import forbid_in_observer
+from outbox_core.tasks.sending.unjoined import check_no_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Protocol
 
 import click
 
-from outbox_core.admin.dead_letters import MAX_RATE
 from outbox_core.common.redaction import redact
 from outbox_core.common.terminal import say
+from outbox_core.engine.model.dead_letters import MAX_RATE
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:

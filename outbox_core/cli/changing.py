@@ -13,8 +13,8 @@ from outbox_core.common.terminal import say
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.admin.dead_letters import SettleReport
-    from outbox_core.admin.remains import Remains
+    from outbox_core.engine.model.dead_letters import SettleReport
+    from outbox_core.engine.model.remains import Remains
 
 _LISTED = 20
 

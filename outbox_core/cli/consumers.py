@@ -11,12 +11,12 @@ from outbox_core.cli.opening import opened
 from outbox_core.cli.options import by_option, optional_audit_options, tenant_command
 from outbox_core.cli.output import counted, echo, print_fields, print_json, print_result, print_table
 from outbox_core.common.terminal import say
-from outbox_core.lifecycle.consumers import Consumer, Start
+from outbox_core.observers.consumers import Consumer, Start
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.lifecycle.api import StreamState
+    from outbox_core.observers.api import StreamState
 
 
 _consumer_id = click.argument("consumer_id", metavar="CONSUMER")

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.admin.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.cli.bulk import ctrl_c, parse_rate, progress_bar
 from outbox_core.cli.changing import despite_option, say_undos, say_warnings
 from outbox_core.cli.opening import opened
@@ -28,8 +27,9 @@ from outbox_core.cli.output import counted, echo, fields_of, format_time, print_
 from outbox_core.common.ids import TASKS
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
+from outbox_core.engine.model.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.errors import InvalidInputError, TransientError
-from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.observers.consumers import LetterState
 from outbox_core.operations.dead_letters import dead_filter
 
 if TYPE_CHECKING:

@@ -9,17 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.cli.opening import celery_app, load_handlers, mongo_database, opened
 from outbox_core.cli.options import json_option, required_audit_options
 from outbox_core.cli.output import counted, echo, print_json
 from outbox_core.common.redaction import redact
 from outbox_core.common.terminal import Exit, say
 from outbox_core.engine.model.effect import RESTORED
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import import_from_here
-from outbox_core.operations.check_results import CheckResult
-from outbox_core.operations.doctor import (
+from outbox_core.operations.health.doctor import (
     LOAD_APP,
     START_BROKER,
     Doctor,
@@ -27,8 +26,8 @@ from outbox_core.operations.doctor import (
     unconsumed_queues,
     uses_events,
 )
-from outbox_core.operations.restore import declare_restore
-from outbox_core.stores.mongo.admin import (
+from outbox_core.operations.health.results import CheckResult
+from outbox_core.operations.health.store.deployment import (
     ROLES,
     MongoRestore,
     atlas_command,
@@ -36,7 +35,8 @@ from outbox_core.stores.mongo.admin import (
     require_router,
     shard_by_tenant,
 )
-from outbox_core.stores.mongo.schema import complete_schema
+from outbox_core.operations.restore import declare_restore
+from outbox_core.schema.steps import complete_schema
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

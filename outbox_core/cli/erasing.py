@@ -6,14 +6,14 @@ from itertools import accumulate
 
 import click
 
-from outbox_core.admin.dead_letters import SettleReport
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.cli.bulk import confirm, progress_bar
 from outbox_core.cli.changing import REMAINS_HELP, remains_document, say_remains, without_postgres_option
 from outbox_core.cli.opening import load_tasks, opened
 from outbox_core.cli.options import by_or_login_option, json_option, require_why
 from outbox_core.cli.output import counted, echo, print_json
-from outbox_core.operations.erasure import TenantErasure
+from outbox_core.engine.model.dead_letters import SettleReport
+from outbox_core.engine.model.operator_request import operator_request
+from outbox_core.operations.erasing.tenant import TenantErasure
 
 
 @click.command("erase-tenant", short_help="Delete all of a tenant's data.", epilog=REMAINS_HELP)

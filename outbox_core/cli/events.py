@@ -33,7 +33,7 @@ from outbox_core.tasks.display import one_line
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.admin.dead_letters import SettleReport
+    from outbox_core.engine.model.dead_letters import SettleReport
     from outbox_core.operations.events.model import EventDetail, StoredEvent
 
 _tenant_option = click.option("--tenant", metavar="TENANT", help="Only this tenant's events.")

@@ -17,7 +17,7 @@ from outbox_core.cli.pausing import pause_document
 from outbox_core.common.terminal import say
 from outbox_core.dev.supervisor import StopRequested, stop_signals
 from outbox_core.errors import ConfigurationError, TransientError
-from outbox_core.operations.metrics import Snapshots, exported
+from outbox_core.operations.metrics.prometheus import Snapshots, exported
 from outbox_core.operations.stats import is_done, tenant_stats
 
 if TYPE_CHECKING:

@@ -13,18 +13,18 @@ from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.mongo.features import INDEX_PENDING, lacks_index
+from outbox_core.engine.store.store import driver_database
 from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.handlers import import_from_here, load_bots, registry
 from outbox_core.outbox import Outbox
+from outbox_core.schema.steps import background_steps
 from outbox_core.settings import PREFIX, load_settings
-from outbox_core.stores.mongo.schema import background_steps
-from outbox_core.stores.mongo.store import driver_database
 from outbox_core.telemetry.logs import set_up_logs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.lifecycle.store import LifecycleDatabase
+    from outbox_core.observers.store.protocols import LifecycleDatabase
 
 
 @contextlib.contextmanager

@@ -23,16 +23,16 @@ from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.terminal import say
 from outbox_core.engine.pauses.scopes import PauseKind, Scope, scope_of_bot
 from outbox_core.errors import ConsumerNotFoundError, InvalidInputError
+from outbox_core.operations.health.store.deployment import bots_in_use
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import resume_command
-from outbox_core.stores.mongo.admin import bots_in_use
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from outbox_core.admin.pausing import Resumed
     from outbox_core.engine.pauses.scopes import Pause
     from outbox_core.outbox import Outbox
+    from outbox_core.subscriptions.pausing import Resumed
 
 NO_REASON = "no reason given"
 

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.cli.bulk import confirm, ctrl_c, parse_rate, progress_bar
 from outbox_core.cli.changing import report_document, say_what_remains
 from outbox_core.cli.opening import opened
@@ -19,6 +18,7 @@ from outbox_core.cli.task_filter import TaskFilter, filter_options, report_unrel
 from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.workflows.paths import split_label
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES

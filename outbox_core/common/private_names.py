@@ -58,7 +58,7 @@ USED_THROUGH = {
     "asyncpg": (),
     "django": ("outbox_core.django",),
     "flower": ("outbox_core.flower",),
-    "pymongo.operations": ("outbox_core.stores.memory",),
+    "pymongo.operations": ("outbox_core.local.memory",),
     "redis": ("kombu.transport.redis", "celery.backends.redis"),
     "sqlalchemy": (),
     "tornado": ("outbox_core.flower",),

@@ -27,7 +27,7 @@ from outbox_core.dev.programs import (
 )
 from outbox_core.dev.supervisor import EmbeddedServerError, Process, Supervisor, lock_file
 from outbox_core.errors import OutboxError
-from outbox_core.stores.mongo.admin import await_primary
+from outbox_core.operations.health.store.deployment import await_primary
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -13,8 +13,8 @@ from outbox_core.errors import ConfigurationError
 from outbox_core.settings import load_settings
 
 with suppress(ImportError):  # Django loads the migrations even in a project that has no PostgreSQL driver.
-    from outbox_core.stores.postgres.database import Database
-    from outbox_core.stores.postgres.schema import MIGRATIONS, OLDEST_SERVER, steps_sql
+    from outbox_core.postgres.database import Database
+    from outbox_core.postgres.schema import MIGRATIONS, OLDEST_SERVER, steps_sql
 
 
 class ApplySql(Operation):

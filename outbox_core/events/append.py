@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Entropy
-    from outbox_core.events.store import Allocation
+    from outbox_core.events.store.model import Allocation
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
 

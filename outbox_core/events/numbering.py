@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
     from outbox_core.common.checks import Checks
-    from outbox_core.events.store import Allocation
+    from outbox_core.events.store.model import Allocation
     from outbox_core.store import TenantStore
 
 _log = logging.getLogger("outbox.append")

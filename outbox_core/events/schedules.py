@@ -75,7 +75,7 @@ class Schedule:
 
 
 class ScheduleStore(Protocol):
-    """Documents are as in stores/README.md, and may be damaged. Every call may raise TransientError."""
+    """Documents are as in schema/README.md, and may be damaged. Every call may raise TransientError."""
 
     def find(self, tenant_id: str, schedule_id: str | None = None) -> Sequence[Mapping[str, Any]]:
         """Return a tenant's schedules by id, or only the named one."""

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import DEFAULT_SCHEDULE_GRACE
 from outbox_core.common.payload import stored_time
+from outbox_core.engine.telemetry.meters import Alarm
 from outbox_core.errors import InvalidInputError, OutboxError, TransientError
 from outbox_core.events.append import append_events
 from outbox_core.events.schedules import REPEATS_UNTIL, Schedule
-from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

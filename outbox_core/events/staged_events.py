@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.events.model import Event, NewEvent
-    from outbox_core.events.store import Allocation, StagedEvent, StagedEventStore
+    from outbox_core.events.store.model import Allocation, StagedEvent, StagedEventStore
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Stores, TenantStore
 

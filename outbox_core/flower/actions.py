@@ -10,10 +10,10 @@ from urllib.parse import parse_qsl
 
 from tornado.web import RequestHandler
 
-from outbox_core.admin.dead_letters import SettleReport, delivery_of, require_rate
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.limits import DEFAULT_RATE, as_duration
 from outbox_core.engine.limits.controls import OVERRIDABLE
+from outbox_core.engine.model.dead_letters import SettleReport, delivery_of, require_rate
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.workflows.steps import require_name
 from outbox_core.errors import InvalidInputError

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, assert_never
 
-from outbox_core.telemetry.meters import Alarm, TargetKind
+from outbox_core.engine.telemetry.meters import Alarm, TargetKind
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator
 
+    from outbox_core.engine.telemetry.meters import Target
     from outbox_core.flower.base import Page
-    from outbox_core.telemetry.meters import Target
     from outbox_core.telemetry.metrics import ActiveAlarm
 
 _CONSUMER_ALARMS = (Alarm.CONSUMER_STOPPED, Alarm.CONSUMER_DEAD_LETTER, Alarm.UNKNOWN_LIFECYCLE_EVENT)

@@ -34,12 +34,12 @@ from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError, 
 from outbox_core.flower import display
 from outbox_core.flower.jobs import Jobs
 from outbox_core.flower.tag_filter import tags_in
-from outbox_core.operations.doctor import uses_events
+from outbox_core.operations.health.doctor import uses_events
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
-    from outbox_core.admin.write_refusals import WriteRefusal
+    from outbox_core.operations.health.write_refusals import WriteRefusal
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.outbox import Outbox

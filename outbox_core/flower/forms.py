@@ -11,8 +11,8 @@ from hashlib import sha256
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.limits import DONE_TTL
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.errors import DefinitiveError, InvalidInputError, TransientError
 from outbox_core.flower.base import Page
 from outbox_core.flower.jobs import ActionRun
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import datetime
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
 
 _QUICK_S = 0.5
 """An action that ends within this time leads straight to its result."""

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
-from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.scanning import showing_scans
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from outbox_core.operations.deliveries import SubscriptionDetail, subscription_d
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
 
 if TYPE_CHECKING:
-    from outbox_core.admin.dead_letters import LetterGroup
+    from outbox_core.engine.model.dead_letters import LetterGroup
     from outbox_core.operations.dead_letters import DeadLetters
     from outbox_core.outbox import Outbox
 

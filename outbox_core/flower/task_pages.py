@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import TASKS, is_built_in, is_event_id, join_key, split_key
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.workers import current_workers, node_name
+from outbox_core.engine.telemetry.meters import REST, Alarm
+from outbox_core.engine.telemetry.task_runs import By, RecentRuns, Series
 from outbox_core.errors import EffectNotFoundError, InvalidInputError, OutboxError
 from outbox_core.flower.alarms import alarm_links
 from outbox_core.flower.base import ROWS, Page
@@ -26,8 +28,6 @@ from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.task import is_durable
-from outbox_core.telemetry.meters import REST, Alarm
-from outbox_core.telemetry.task_runs import By, RecentRuns, Series
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

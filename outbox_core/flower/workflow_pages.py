@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.admin import dead_letters
 from outbox_core.common.ids import is_event_id
+from outbox_core.engine.model import dead_letters
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page

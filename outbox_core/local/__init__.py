@@ -10,7 +10,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from outbox_core.admin.pausing import end_timed_pauses
 from outbox_core.boards.projectors import Projector
 from outbox_core.common.limits import Limits
 from outbox_core.common.process import PerProcess
@@ -25,22 +24,23 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
-from outbox_core.events.bots import Bot
 from outbox_core.events.following.followers import EventFollowers
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.events.staged_events import relay_tenant
 from outbox_core.feature_runtime import Runtime
 from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.kinds import all_kinds
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.ticks import register_if_new
 from outbox_core.local.limits import ClosedQueues
+from outbox_core.local.memory.clock import MemoryClock
+from outbox_core.local.memory.store import MemoryStore
+from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.ticks import register_if_new
 from outbox_core.operations.tasks.sweeping import sweep_tasks
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
-from outbox_core.stores.codec.output import OUTPUT
-from outbox_core.stores.memory.clock import MemoryClock
-from outbox_core.stores.memory.store import MemoryStore
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.pausing import end_timed_pauses
+from outbox_core.tasks.output.store.codec import OUTPUT
 from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 from outbox_core.telemetry.stored_meters import StoredMeters

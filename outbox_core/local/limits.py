@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.claiming.attempt import Admitted
     from outbox_core.engine.limits.turns import QueueLimit
     from outbox_core.engine.runtime import EngineRuntime
-    from outbox_core.stores.memory.store import MemoryStore
+    from outbox_core.local.memory.store import MemoryStore
 
 _ROUNDING = timedelta(milliseconds=2)
 """A limiter rounds its wait up, so a claim can succeed this much earlier."""

@@ -15,16 +15,15 @@ from outbox_core.common.user_code import require_callbacks
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
-from outbox_core.lifecycle.observers import forbid_in_observer
+from outbox_core.observers.observers import forbid_in_observer
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.admin.dead_letters import SettleReport
-    from outbox_core.admin.effects import EffectPage
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.dead_letters import SettleReport
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.audit import AuditProgress
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
     from outbox_core.store import TenantStore
+    from outbox_core.tasks.store.effects.model import EffectPage
     from outbox_core.telemetry.metrics import Activity, Overview, RelayBacklog
 
 
@@ -44,7 +44,7 @@ _MAX_FOUND = 100
 
 
 class OperatorMethods(Wiring):
-    """Effects are returned as their stored documents; see stores/README.md."""
+    """Effects are returned as their stored documents; see schema/README.md."""
 
     def overview(self, top: int = 20, *, backlog: bool = True) -> Overview:
         """Return the deployment's metrics, with each per-tenant list limited to `top` entries.
@@ -102,7 +102,7 @@ class OperatorMethods(Wiring):
 
         For the tenant "*", return only the latter. A declared one that is not active yet is not `enabled`.
         """
-        from outbox_core.events.declaring import subscriptions_of
+        from outbox_core.subscriptions.declaring import subscriptions_of
 
         return subscriptions_of(self.store, as_id(tenant))
 
@@ -253,7 +253,7 @@ class OperatorMethods(Wiring):
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Replay dead letters by id; see `DeadLetters.replay`. Raises LetterNotFoundError before any write."""
-        from outbox_core.admin.dead_letters import Settling
+        from outbox_core.engine.model.dead_letters import Settling
         from outbox_core.operations.dead_letters import settle_letters
 
         return settle_letters(
@@ -280,7 +280,7 @@ class OperatorMethods(Wiring):
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Discard dead letters by id; see `DeadLetters.discard`. Raises LetterNotFoundError before any write."""
-        from outbox_core.admin.dead_letters import Settling
+        from outbox_core.engine.model.dead_letters import Settling
         from outbox_core.operations.dead_letters import settle_letters
 
         return settle_letters(
@@ -366,6 +366,6 @@ class OperatorMethods(Wiring):
 
 
 def _operator_request(runtime: Runtime, by: str, why: str) -> OperatorRequest:
-    from outbox_core.admin.operator_request import operator_request
+    from outbox_core.engine.model.operator_request import operator_request
 
     return operator_request(by, why, runtime.entropy.token())

@@ -8,7 +8,11 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
-from outbox_core.admin.dead_letters import (
+from outbox_core.common.ids import TASKS, require_id
+from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.common.pages import pages_of
+from outbox_core.common.user_code import require_callbacks
+from outbox_core.engine.model.dead_letters import (
     DeadFilter,
     LetterKind,
     SettleReport,
@@ -21,19 +25,15 @@ from outbox_core.admin.dead_letters import (
     require_rate,
     tenant_of,
 )
-from outbox_core.admin.operator_request import operator_request
-from outbox_core.common.ids import TASKS, require_id
-from outbox_core.common.limits import DEFAULT_RATE
-from outbox_core.common.pages import pages_of
-from outbox_core.common.user_code import require_callbacks
 from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.states import EDGES, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import EffectNotFoundError, InvalidInputError, LetterNotFoundError
-from outbox_core.lifecycle.consumers import LetterState, letter_of_delivery
-from outbox_core.lifecycle.observers import forbid_in_observer
-from outbox_core.lifecycle.store import LifecycleDatabase
+from outbox_core.observers.consumers import LetterState, letter_of_delivery
+from outbox_core.observers.observers import forbid_in_observer
+from outbox_core.observers.store.protocols import LifecycleDatabase
 from outbox_core.operations.despite import RetryReview, survey, with_despite
 from outbox_core.operations.masking import for_display
 from outbox_core.operations.replay import PageSettler, RateLimiter, with_retries
@@ -47,11 +47,11 @@ from outbox_core.tasks.states import TaskState
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from outbox_core.admin.dead_letters import DeadLetter, LetterGroup, LetterPosition
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.dead_letters import DeadLetter, LetterGroup, LetterPosition
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.lifecycle.consumers import DeliveryLetter
-    from outbox_core.lifecycle.store import LifecycleStore
+    from outbox_core.observers.consumers import DeliveryLetter
+    from outbox_core.observers.store.protocols import LifecycleStore
     from outbox_core.store import Store
 
 

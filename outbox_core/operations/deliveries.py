@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.pauses.scopes import PauseKind
-from outbox_core.events.endpoints import endpoint_key
 from outbox_core.events.subscriptions import require_readable
 from outbox_core.operations.tasks.model import StoredTask, stored_task
+from outbox_core.subscriptions.endpoints import endpoint_key
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

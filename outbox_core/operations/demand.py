@@ -15,9 +15,9 @@ from outbox_core.engine.limits.lines import LONGEST_SLEEP
 from outbox_core.engine.limits.turns import LimiterRef
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PauseKind
+from outbox_core.engine.telemetry.task_runs import By, Series
 from outbox_core.operations.limits.reading import declared_quotas, needed_quotas
 from outbox_core.store import QueueDemand
-from outbox_core.telemetry.task_runs import By, Series
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.quotas import Quota
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
+    from outbox_core.engine.telemetry.task_runs import RecentRuns
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.telemetry.metrics import Overview
-    from outbox_core.telemetry.task_runs import RecentRuns
 
 _MINUTES = 15
 _ASSUMED_RUN_S = 10.0

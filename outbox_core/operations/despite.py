@@ -6,8 +6,8 @@ import shlex
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.check_catalogue import Check
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.workflows.steps import require_name
 from outbox_core.engine.workflows.store.after_error import done_after_error, failed_calls
 from outbox_core.engine.workflows.store.pages import with_paged_steps
@@ -16,7 +16,7 @@ from outbox_core.errors import InvalidInputError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.store import TenantStore
 

@@ -8,18 +8,23 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.model.matches import call_key_of
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
 from outbox_core.engine.pauses.scopes import holds
-from outbox_core.events.backfill import give_events
-from outbox_core.events.backfill_launches import launch_ids_of
-from outbox_core.events.deliveries import Delivery, read_deliveries
 from outbox_core.events.model import Event
-from outbox_core.events.moving import (
+from outbox_core.events.subscriptions import mismatch
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
+from outbox_core.operations.tasks.query import TaskQuery
+from outbox_core.subscriptions.backfill import give_events
+from outbox_core.subscriptions.backfill_launches import launch_ids_of
+from outbox_core.subscriptions.deliveries import Delivery, read_deliveries
+from outbox_core.subscriptions.moving import (
     WHY_CANCELLED,
     Move,
     can_move,
@@ -28,11 +33,6 @@ from outbox_core.events.moving import (
     was_handed_over,
     with_others,
 )
-from outbox_core.events.subscriptions import mismatch
-from outbox_core.events.transaction import run_in_transaction
-from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
-from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
-from outbox_core.operations.tasks.query import TaskQuery
 from outbox_core.tasks.scan import KINDS, TaskScan
 from outbox_core.tasks.states import TaskState
 
@@ -40,11 +40,11 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.events.retiring import Handover
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
+    from outbox_core.subscriptions.retiring import Handover
 
 _PAGE = 200
 _BY = "outbox"

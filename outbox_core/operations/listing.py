@@ -20,7 +20,6 @@ import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.admin.effects import MAX_SCANNED, EffectPage
 from outbox_core.common.ids import TASKS, dead_event_key, join_key, split_key, task_key
 from outbox_core.engine.model.order import BY_EVENT, EffectPosition, in_ms, parse_position, position_text
 from outbox_core.engine.model.states import State
@@ -28,6 +27,7 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.store import FINISHED_AT
+from outbox_core.tasks.store.effects.model import MAX_SCANNED, EffectPage
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.common.user_code import require_callbacks
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.pauses.scopes import PauseKind, Scope, scope_of_bot
 from outbox_core.errors import InvalidInputError
-from outbox_core.lifecycle.observers import forbid_in_observer
+from outbox_core.observers.observers import forbid_in_observer
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from datetime import timedelta
 
-    from outbox_core.admin.pausing import Resumed
     from outbox_core.common.ids import Id
     from outbox_core.engine.pauses.scopes import Pause
     from outbox_core.store import Store
+    from outbox_core.subscriptions.pausing import Resumed
 
 
 class PauseMethods(Wiring):
@@ -105,7 +105,7 @@ class PauseMethods(Wiring):
 
         Returns False if nothing changed.
         """
-        from outbox_core.admin.pausing import pause_work
+        from outbox_core.subscriptions.pausing import pause_work
 
         forbid_in_observer("pause")
         request = operator_request(by, why, self.runtime.entropy.token())
@@ -116,7 +116,7 @@ class PauseMethods(Wiring):
 
     def resume(self, scope: Scope, *, by: str, why: str, tell: Callable[[int], object] | None = None) -> Resumed:
         """Resume a scope. `tell` receives the number of effects resumed so far."""
-        from outbox_core.admin.pausing import resume_work
+        from outbox_core.subscriptions.pausing import resume_work
 
         forbid_in_observer("resume")
         require_callbacks(tell=tell)

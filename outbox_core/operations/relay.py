@@ -5,13 +5,13 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.write_refusals import advice_on_workers
 from outbox_core.errors import OutboxError
 from outbox_core.operations.explain.history import span
+from outbox_core.operations.health.write_refusals import advice_on_workers
 from outbox_core.telemetry.metrics import RelayBacklog
 
 if TYPE_CHECKING:
-    from outbox_core.admin.write_refusals import WriteProbe
+    from outbox_core.operations.health.write_refusals import WriteProbe
     from outbox_core.tasks.sql.rows import SqlCalls
 
 LATE = timedelta(seconds=10)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from outbox_core.engine.model.hints import Hints
 from outbox_core.errors import TransientError
-from outbox_core.events.drain import drain_step
 from outbox_core.events.scheduling import fire_schedules
+from outbox_core.subscriptions.drain import drain_step
 from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.tasks.periodic.saving import readable, write
 from outbox_core.tasks.periodic.syncing import MAX_ENTRIES
@@ -19,7 +19,7 @@ from outbox_core.tasks.sending.staged_calls import relay_staged
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.chord_writes import ChordMember
     from outbox_core.engine.workflows.finality import Finality
     from outbox_core.engine.workflows.steps import StoredStep
-    from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.claimed import ClaimedTask
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Duration
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.keywords import StepKeywords
-    from outbox_core.tasks.steps.received import Signal
+    from outbox_core.tasks.signals.model import Signal
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")

@@ -18,7 +18,7 @@ from outbox_core.common.ids import encodable
 from outbox_core.common.redaction import redact, redact_text, redact_value
 from outbox_core.common.terminal import printable
 from outbox_core.common.user_code import SuppressErrors
-from outbox_core.telemetry.context import log_context
+from outbox_core.engine.telemetry.context import log_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from outbox_core.common.payload import is_number
 from outbox_core.common.pickles import with_newer_fields
-from outbox_core.telemetry.task_runs import TaskMetrics
+from outbox_core.engine.telemetry.task_runs import TaskMetrics
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.telemetry.meters import Failure, Raised, Target
-    from outbox_core.telemetry.task_runs import RecentRuns, Runs, Series, TaskCounts
+    from outbox_core.engine.telemetry.meters import Failure, Raised, Target
+    from outbox_core.engine.telemetry.task_runs import RecentRuns, Runs, Series, TaskCounts
 
 
 _K = TypeVar("_K")

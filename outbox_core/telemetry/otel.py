@@ -23,8 +23,8 @@ from outbox_core.common.process import PerProcess
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.causes import only_cause
 from outbox_core.engine.model.outcomes import bounded
+from outbox_core.engine.telemetry.context import LogThrottle, Spans
 from outbox_core.errors import ConfigurationError, RetryLater
-from outbox_core.telemetry.context import LogThrottle, Spans
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext, TracerProvider
 
     from outbox_core.engine.model.effect import Effect
-    from outbox_core.telemetry.context import Traced
+    from outbox_core.engine.telemetry.context import Traced
 
 _T = TypeVar("_T")
 

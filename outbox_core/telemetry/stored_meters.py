@@ -14,10 +14,10 @@ from outbox_core.common.background import OutboxThread
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.outcomes import ENQUEUED, DropReason, bounded
 from outbox_core.engine.model.states import DONE
+from outbox_core.engine.telemetry.context import LogThrottle
+from outbox_core.engine.telemetry.meters import FAILURES_PER_MINUTE, REST, Alarm, Count, Failure, Meters, Raised
+from outbox_core.engine.telemetry.task_runs import MAX_SERIES, By, Runs, Series
 from outbox_core.errors import OutboxError, UnreachableError
-from outbox_core.telemetry.context import LogThrottle
-from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST, Alarm, Count, Failure, Meters, Raised
-from outbox_core.telemetry.task_runs import MAX_SERIES, By, Runs, Series
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from outbox_core.common.system import Clock
     from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.outcomes import Settlement
-    from outbox_core.telemetry.meters import Target
+    from outbox_core.engine.telemetry.meters import Target
+    from outbox_core.engine.telemetry.task_runs import Timing
     from outbox_core.telemetry.metrics import MetricsStore
-    from outbox_core.telemetry.task_runs import Timing
 
 
 FLUSH_S = 10.0

@@ -13,7 +13,7 @@ from pydantic_core import core_schema
 
 from outbox_core.common.libraries import release_numbers
 from outbox_core.errors import ConfigurationError
-from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.local.memory.clock import MemoryClock
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

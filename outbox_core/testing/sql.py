@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from outbox_core.local import LocalOutbox
+    from outbox_core.observers.postgres.store import PostgresStore
     from outbox_core.outbox import Outbox
-    from outbox_core.stores.postgres.receipts import PostgresReceipts
-    from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.sql.receipts import Receipt, Written
+    from outbox_core.tasks.sql.store.receipts import PostgresReceipts
     from outbox_core.testing.loop import KitLoop
 
 _MAX_ROUNDS = 1_000

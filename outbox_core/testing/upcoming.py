@@ -12,15 +12,15 @@ from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.indexes import LIVE_STATES
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.stores.memory.tables import LAST
-from outbox_core.stores.memory.values import order
+from outbox_core.local.memory.tables import LAST
+from outbox_core.local.memory.values import order
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator
     from datetime import datetime
 
     from outbox_core.local import LocalOutbox
-    from outbox_core.stores.memory.values import Document
+    from outbox_core.local.memory.values import Document
 
 
 def is_held(effect: StoredEffect) -> bool:

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError
-from outbox_core.events.bots import event_argument
-from outbox_core.events.subscribing import SECRET_PREFIX
 from outbox_core.handlers import bot
+from outbox_core.subscriptions.bots import event_argument
+from outbox_core.subscriptions.subscribing import SECRET_PREFIX
 from outbox_core.webhook.configuration import current_settings
 from outbox_core.webhook.connections import Proxy
 from outbox_core.webhook.secrets import Lookup, look_up, require_lookup, takes_lifespan, with_lifespan
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
     from pydantic import SecretStr
 
-    from outbox_core.events.bots import Run
     from outbox_core.events.model import Event
+    from outbox_core.subscriptions.bots import Run
 
 __all__ = ["STANDARD_BACKOFF", "NotDeliveredError", "webhook", "webhook_sender"]
 

@@ -17,7 +17,7 @@ from outbox_core.settings import is_webhook_secret
 from outbox_core.webhook.sending import NotDeliveredError
 
 if TYPE_CHECKING:
-    from outbox_core.tasks.running.lifespan import Lifespan
+    from outbox_core.tasks.lifespan import Lifespan
 
 MAX_SECRETS = 5
 

@@ -11,10 +11,10 @@ from outbox_core.common.background import OutboxThread
 from outbox_core.common.ids import Id, as_id
 from outbox_core.errors import ConfigurationError, OutboxError
 from outbox_core.handlers import observers
-from outbox_core.lifecycle.consumers import Poll, PollReport
-from outbox_core.lifecycle.leases import KeptLease
-from outbox_core.lifecycle.observers import Observer
-from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.observers.consumers import Poll, PollReport
+from outbox_core.observers.leases import KeptLease
+from outbox_core.observers.observers import Observer
+from outbox_core.observers.poll import observe_lifecycle
 
 if TYPE_CHECKING:
     from outbox_core.outbox import Outbox

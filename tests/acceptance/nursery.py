@@ -36,7 +36,7 @@ IMPORTED = (
     "kombu.transport.redis",
     "outbox_core.outbox",
     "outbox_core.cli",
-    "outbox_core.stores.mongo.store",
+    "outbox_core.engine.store.store",
     "outbox_core.worker.celery.feeder",
     "outbox_core.worker.celery.install",
     "outbox_core.worker.service",

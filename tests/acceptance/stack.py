@@ -20,9 +20,9 @@ from pymongo.errors import PyMongoError
 
 from outbox_core.dev import Process, Supervisor
 from outbox_core.engine.model.outcomes import DELIVERED
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Match, Subscription
 from outbox_core.outbox import Outbox
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.acceptance.nursery import nursery
 from tests.acceptance.shifted_clock import set_shift
 from tests.waiting import patiently, wait_until

@@ -16,7 +16,7 @@ from pymongo.errors import AutoReconnect
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.errors import TransientError
-from outbox_core.lifecycle.events import LifecycleEvent
+from outbox_core.observers.events import LifecycleEvent
 from tests.acceptance.stack import READY_WITHIN, ROOT, STOP_GRACE, Stack, await_ticks, children, running_stack
 from tests.harness.on_mongo import MongoHarness
 from tests.waiting import wait_until

@@ -19,10 +19,10 @@ from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events
-from outbox_core.events.bots import Bot
-from outbox_core.events.drain import drain_tenant
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.acceptance.stack import running_stack
 from tests.cluster.failpoints import failing, write_concern_error
 from tests.cluster.proxy import Side
@@ -40,9 +40,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from outbox_core.dev import EmbeddedRedis
-    from outbox_core.events.bots import Run
     from outbox_core.events.model import Event
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.subscriptions.bots import Run
     from tests.acceptance.stack import Stack
     from tests.cluster.replica_set import Member, ReplicaSet
 

@@ -15,7 +15,7 @@ from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.workflows.steps import Signal
 from outbox_core.errors import TransientError
-from outbox_core.tasks.steps.delivering import send_signal, undelivered_signals
+from outbox_core.tasks.signals.delivering import send_signal, undelivered_signals
 from tests.events.staging import append, log_of, publish, relay_all, stage
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.upgrading import in_background

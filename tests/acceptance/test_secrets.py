@@ -24,7 +24,7 @@ from pymongo import MongoClient
 
 from outbox_core.cli import outbox as commands
 from outbox_core.dev.servers import HOST
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.acceptance.collector import Collector, collecting
 from tests.acceptance.stack import ROOT, children, running_stack
 from tests.harness.examples import subscription

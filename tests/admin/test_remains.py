@@ -1,7 +1,7 @@
 """The list of what an erasure has left."""
 
-from outbox_core.admin.remains import Remains
 from outbox_core.common.ids import task_key
+from outbox_core.engine.model.remains import Remains
 
 
 def test_tasks_with_the_same_id_are_listed_with_their_tenants():

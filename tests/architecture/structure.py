@@ -20,7 +20,7 @@ INTERNALS = (
     "outbox_core.tasks.internals",
     "outbox_core.worker.celery.internals",
     "outbox_core.engine.mongo.internals",
-    "outbox_core.stores.postgres.internals",
+    "outbox_core.postgres.internals",
 )
 MAX_CYCLE = 3
 ENGINE = "outbox_core.engine."

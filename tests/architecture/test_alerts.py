@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from outbox_core.operations.metrics import families
-from outbox_core.telemetry.meters import Alarm
+from outbox_core.engine.telemetry.meters import Alarm
+from outbox_core.operations.metrics.prometheus import families
 from outbox_core.telemetry.metrics import Overview, RelayBacklog
 
 ROOT = Path(__file__).parents[2]

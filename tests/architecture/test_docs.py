@@ -13,8 +13,8 @@ import outbox_core
 from outbox_core.cli import outbox
 from outbox_core.common.limits import Limits, parse_duration
 from outbox_core.engine.model.states import diagram
+from outbox_core.schema.steps import STEPS
 from outbox_core.settings import Settings, parse_count, variable_names
-from outbox_core.stores.mongo.schema import STEPS
 from tasks.app import app
 
 ROOT = Path(__file__).parents[2]

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.admin.pause_store import PauseStore
 from outbox_core.engine.model.leases import LeaseStore
 from outbox_core.engine.store.announcing import Announcing
 from outbox_core.engine.store.finding import WorkFinder
 from outbox_core.engine.store.handles import EngineStore
 from outbox_core.engine.store.polling import Polling
 from outbox_core.events.following.store import EventFeed
+from outbox_core.events.store.pauses_protocol import PauseStore
 from outbox_core.store import Maintenance, ResultStore, Search, Store, TenantGroup
 from outbox_core.telemetry.metrics import MetricsStore
 from tests.harness.faults import port_methods
@@ -26,7 +26,7 @@ ROOT = Path(__file__).parents[2]
 ANYTHING = {"catchable", "Exception", "BaseException"}
 
 NAMED_EDGES = {
-    "outbox_core/boards/projecting.py",
+    "outbox_core/subscriptions/projecting.py",
     "outbox_core/common/background.py",
     "outbox_core/common/payload.py",
     "outbox_core/dev/celery_programs.py",
@@ -35,24 +35,24 @@ NAMED_EDGES = {
     "outbox_core/engine/run/coroutines.py",
     "outbox_core/engine/run/running.py",
     "outbox_core/engine/settle/write_queue.py",
-    "outbox_core/events/batches.py",
+    "outbox_core/subscriptions/batches.py",
     "outbox_core/events/following/follower.py",
     "outbox_core/events/following/shared_thread.py",
-    "outbox_core/events/launching.py",
-    "outbox_core/events/matching.py",
+    "outbox_core/subscriptions/launching.py",
+    "outbox_core/subscriptions/matching.py",
     "outbox_core/flower/jobs.py",
     "outbox_core/handlers.py",
-    "outbox_core/lifecycle/delivery.py",
-    "outbox_core/lifecycle/following.py",
-    "outbox_core/lifecycle/leases.py",
-    "outbox_core/lifecycle/listeners.py",
-    "outbox_core/lifecycle/poll.py",
+    "outbox_core/observers/delivery.py",
+    "outbox_core/observers/following.py",
+    "outbox_core/observers/leases.py",
+    "outbox_core/observers/listeners.py",
+    "outbox_core/observers/poll.py",
     "outbox_core/operations/erasing/results.py",  # Each result backend has its own errors.
-    "outbox_core/operations/metrics.py",
+    "outbox_core/operations/metrics/prometheus.py",
     "outbox_core/operations/schedules/reading.py",
-    "outbox_core/stores/listening.py",
+    "outbox_core/common/listening.py",
     "outbox_core/tasks/batched.py",
-    "outbox_core/tasks/builtins.py",
+    "outbox_core/running/builtins.py",
     "outbox_core/tasks/canvas/backend.py",
     "outbox_core/tasks/canvas/collecting.py",
     "outbox_core/tasks/deadlines.py",
@@ -62,27 +62,27 @@ NAMED_EDGES = {
     "outbox_core/tasks/output/flushing.py",
     "outbox_core/tasks/output/polling.py",
     "outbox_core/tasks/result_polling.py",
-    "outbox_core/tasks/running/attempt.py",
-    "outbox_core/tasks/running/batch.py",
-    "outbox_core/tasks/running/cancelled.py",
-    "outbox_core/tasks/running/handler.py",
-    "outbox_core/tasks/running/named.py",
-    "outbox_core/tasks/running/run_steps.py",
-    "outbox_core/tasks/running/turns.py",  # A key function is user code.
+    "outbox_core/running/attempt.py",
+    "outbox_core/running/batch.py",
+    "outbox_core/tasks/revoking/reporting.py",
+    "outbox_core/running/handler.py",
+    "outbox_core/running/named.py",
+    "outbox_core/running/run_steps.py",
+    "outbox_core/running/turns.py",  # A key function is user code.
     "outbox_core/tasks/sending/same_arguments.py",
-    "outbox_core/tasks/running/lifespan.py",
-    "outbox_core/tasks/running/logs.py",
-    "outbox_core/tasks/running/replay.py",
-    "outbox_core/tasks/running/revoking.py",
+    "outbox_core/tasks/lifespan.py",
+    "outbox_core/running/logs.py",
+    "outbox_core/running/replay.py",
+    "outbox_core/tasks/revoking/control.py",
     "outbox_core/tasks/sending/notices.py",
     "outbox_core/tasks/sending/received.py",
     "outbox_core/tasks/sending/routing.py",
     "outbox_core/tasks/sql/relay.py",
-    "outbox_core/tasks/steps/errors.py",
-    "outbox_core/tasks/steps/models.py",
-    "outbox_core/tasks/steps/outcomes.py",
-    "outbox_core/tasks/steps/sent.py",  # An argument's `__repr__` is user code.
-    "outbox_core/tasks/undo/calling.py",
+    "outbox_core/tasks/values/errors.py",
+    "outbox_core/workflows/models.py",
+    "outbox_core/workflows/outcomes.py",
+    "outbox_core/workflows/sent.py",  # An argument's `__repr__` is user code.
+    "outbox_core/workflows/undo/calling.py",
     "outbox_core/telemetry/logs.py",  # So is the `__str__` of a log record's argument.
     "outbox_core/telemetry/otel.py",
     "outbox_core/webhook/secrets.py",
@@ -110,25 +110,25 @@ NAMED_EDGES = {
 """The files that may catch every exception, because they call foreign code or keep a thread running."""
 
 READ_THE_DRIVERS_ERRORS = {
-    "stores/mongo/index_builds.py": "a timeout shows that writes wait, and a user may not see other operations",
-    "stores/mongo/schema_changes.py": "a change that did not get its lock in time is repeated",
-    "stores/mongo/schema_lease.py": "a lease that cannot be released expires",
-    "stores/mongo/relay_session.py": "a session that cannot be killed expires",
+    "schema/index_builds.py": "a timeout shows that writes wait, and a user may not see other operations",
+    "schema/changes.py": "a change that did not get its lock in time is repeated",
+    "schema/lease.py": "a lease that cannot be released expires",
+    "engine/mongo/relay_session.py": "a session that cannot be killed expires",
     "engine/mongo/errors.py": "the one place that says what is transient",
     "engine/mongo/internals.py": "raises the error on which the driver drops its connections to a server",
     "engine/mongo/inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
-    "stores/mongo/group.py": "a bulk error's count of moved cursors: a damaged one does not hold back the others",
+    "subscriptions/store/group.py": "a bulk error's count of moved cursors: a damaged one does not hold back the others",
     "engine/store/outcomes.py": "as inserts: a run record that a newer claim has written",
     "engine/store/combined.py": "a refused statement: separate commands then find out which, and why",
-    "stores/mongo/maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
-    "stores/mongo/schema.py": "a collection, or a record of a step, that another process made meanwhile",
+    "engine/store/maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
+    "schema/steps.py": "a collection, or a record of a step, that another process made meanwhile",
     "engine/mongo/documents.py": "what does not decode becomes a ValueError, document by document",
-    "stores/mongo/metrics.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
-    "stores/mongo/admin.py": "a member that changes its state refuses anything; it is asked again until a deadline",
+    "operations/metrics/store/metrics.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
+    "operations/health/store/deployment.py": "a member that changes its state refuses anything; it is asked again until a deadline",
     "engine/mongo/sessions.py": "a refusal to show the default write concern: the transaction is set to majority",
     "engine/mongo/features.py": "a refusal of a command shows what the server lacks",
     "engine/mongo/same_cluster.py": "a refusal of the marker: a user with access to events alone can still append",
-    "stores/mongo/write_probe.py": "the error of a trial write says why MongoDB refuses writes",
+    "operations/health/store/write_probe.py": "the error of a trial write says why MongoDB refuses writes",
 }
 """The modules that name an error of pymongo or bson, and what for."""
 
@@ -192,7 +192,7 @@ def test_the_drivers_errors_are_named_only_where_a_reason_is_given() -> None:
         or (isinstance(node, ast.Attribute) and node.attr == "errors" and names_in(node) & {"pymongo", "bson"})
     }
     # The stand-in for the driver raises them.
-    stand_in = {f"outbox_core/stores/memory/{name}.py" for name in ("collection", "database", "driver")}
+    stand_in = {f"outbox_core/local/memory/{name}.py" for name in ("collection", "database", "driver")}
     assert naming == {f"outbox_core/{name}" for name in READ_THE_DRIVERS_ERRORS} | stand_in
 
 

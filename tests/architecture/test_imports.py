@@ -21,7 +21,7 @@ CONTRACTS = [contract["id"] for contract in PYPROJECT["tool"]["importlinter"]["c
 
 VIOLATIONS = [
     ("layers", "outbox_core/common/violation.py", "import outbox_core.engine"),
-    ("layers", "outbox_core/engine/violation.py", "import outbox_core.stores.mongo.schema"),
+    ("layers", "outbox_core/engine/violation.py", "import outbox_core.schema.steps"),
     ("layers", "outbox_core/events/violation.py", "import outbox_core.stores.mongo"),
     ("layers", "outbox_core/tasks/violation.py", "import outbox_core.worker"),
     ("layers", "outbox_core/stores/violation.py", "import outbox_core.dev"),
@@ -38,7 +38,7 @@ VIOLATIONS = [
     ("library-without-app", "outbox_core/stores/violation.py", "import beat_schedule"),
     ("plain-features", "outbox_core/engine/model/violation.py", "import pydantic"),
     ("plain-features", "outbox_core/events/violation.py", "import structlog"),
-    ("observers-only-observe", "outbox_core/lifecycle/poll.py", "from outbox_core.boards.changes import change_card"),
+    ("observers-only-observe", "outbox_core/observers/poll.py", "from outbox_core.boards.changes import change_card"),
     ("mongo-in-one-place", "outbox_core/worker/violation.py", "import pymongo"),
     ("mongo-in-one-place", "outbox_core/engine/keys/violation.py", "import pymongo"),
     ("mongo-in-one-place", "outbox_core/dev/violation.py", "from bson import ObjectId"),

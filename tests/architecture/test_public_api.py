@@ -17,7 +17,7 @@ PUBLIC = {
     "pytest_plugin": None,
     "settings": ["Settings"],
     "tasks.protocols": ["TaskSteps", "AsyncTaskSteps"],
-    "tasks.steps.api": ["Steps", "AsyncSteps"],
+    "workflows.api": ["Steps", "AsyncSteps"],
     "testing": None,
     "webhook": None,
 }
@@ -37,9 +37,9 @@ ANNOUNCED = [
     "outbox_core.outbox.Outbox.run_shared_turn: Public object was removed",
     "outbox_core.outbox.Outbox.run_turn: Public object was removed",
     "outbox_core.wiring.Wiring.__init__: Parameter was removed",
-    "outbox_core.worker.api.WorkerMethods.drain_tenant: Parameter was removed",
-    "outbox_core.worker.api.WorkerMethods.run_slice: Parameter kind was changed",
-    "outbox_core.worker.api.WorkerMethods.run_slice: Parameter was removed",
+    "outbox_core.operations.upkeep.api.WorkerMethods.drain_tenant: Parameter was removed",
+    "outbox_core.operations.upkeep.api.WorkerMethods.run_slice: Parameter kind was changed",
+    "outbox_core.operations.upkeep.api.WorkerMethods.run_slice: Parameter was removed",
 ]
 """The breaks that the changelog lists for the next release."""
 

@@ -41,4 +41,4 @@ def test_only_the_wiring_names_the_mongodb_store():
 
 
 def test_only_administrative_commands_use_the_drivers_database():
-    assert modules_naming("driver_database") == {"cli/opening.py", "operations/doctor.py"}
+    assert modules_naming("driver_database") == {"cli/opening.py", "operations/health/doctor.py"}

@@ -27,9 +27,9 @@ from outbox_core.errors import (
     UnclearCommitError,
 )
 from outbox_core.events.model import Event
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.ingest import ingest_delivery
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.model import Board
     from outbox_core.boards.projectors import Projection
-    from outbox_core.events.bots import Run
     from outbox_core.store import TenantStore
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 

@@ -7,8 +7,8 @@ import time
 from typing import TYPE_CHECKING
 
 from outbox_core import LifecycleConsumer, Outbox
-from outbox_core.lifecycle.consumers import Start
-from outbox_core.lifecycle.observers import Observer
+from outbox_core.observers.consumers import Start
+from outbox_core.observers.observers import Observer
 from tests.chaos.journal import WATCHING, noted
 from tests.chaos.load import LIFE
 

@@ -5,7 +5,7 @@ from contextlib import closing, contextmanager
 from celery import Celery
 
 from outbox_core import DurableTask, install
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 
 
 @contextmanager

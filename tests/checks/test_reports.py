@@ -6,8 +6,8 @@ import pytest
 
 from outbox_core import Limit
 from outbox_core.handlers import observers
-from outbox_core.lifecycle.consumers import Start
-from outbox_core.lifecycle.observers import Observer
+from outbox_core.observers.consumers import Start
+from outbox_core.observers.observers import Observer
 from outbox_core.outbox import Outbox
 from tests.checks.installed import doctors_checks, installed
 from tests.checks.overrides import OPERATOR, define, override

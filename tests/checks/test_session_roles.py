@@ -7,8 +7,8 @@ from pymongo import MongoClient
 
 from outbox_core import Outbox
 from outbox_core.engine.mongo import same_cluster
+from outbox_core.operations.health.store.deployment import ensure_roles
 from outbox_core.settings import Settings
-from outbox_core.stores.mongo.admin import ensure_roles
 from tests.stores.mongo.conftest import admin  # noqa: F401 - pytest uses it
 
 pytestmark = pytest.mark.long

@@ -9,7 +9,7 @@ from outbox_core import Batch, StrictModeError
 from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.errors import TransientError
-from outbox_core.events.bots import Bot
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest
 from tests.checks.installed import installed
 from tests.checks.writes import WRITES

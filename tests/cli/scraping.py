@@ -6,7 +6,7 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from outbox_core.cli.monitoring import _registered
-from outbox_core.operations.metrics import Snapshots
+from outbox_core.operations.metrics.prometheus import Snapshots
 from outbox_core.telemetry.metrics import Overview
 
 Samples = dict[str, float]

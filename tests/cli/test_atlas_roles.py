@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core.cli import outbox as cli
-from outbox_core.stores.mongo import admin
+from outbox_core.operations.health.store import deployment as admin
 from tests.stores.mongo.faults import failing
 
 ATLAS_ACTIONS = {

@@ -11,12 +11,12 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core import InvalidInputError, Outbox
-from outbox_core.admin.dead_letters import REPAIRED
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.cli import outbox
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.engine.model.dead_letters import REPAIRED
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.audit.report import Repair
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.audited import EVENTS, lived_before

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from outbox_core import InvalidInputError, LifecycleConsumer, Observation, Observer, Outbox
 from outbox_core.cli import outbox
 from outbox_core.errors import ConsumerNotFoundError
-from outbox_core.lifecycle.consumers import Start
+from outbox_core.observers.consumers import Start
 from tests.harness.on_mongo import MongoHarness
 
 if TYPE_CHECKING:

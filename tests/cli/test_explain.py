@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from click.testing import CliRunner
 
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.boards.model import Card
 from outbox_core.cli import outbox
 from outbox_core.common.limits import Limits
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.operations.explain import explain
 from outbox_core.operations.explain.model import (

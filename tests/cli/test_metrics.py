@@ -21,14 +21,14 @@ from outbox_core.common.limits import Limits
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.mongo.client import connect
+from outbox_core.engine.telemetry.meters import Count, Raised
+from outbox_core.engine.telemetry.task_runs import BOUNDS, By, Runs, Series, TaskMetrics
 from outbox_core.errors import TransientError
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.operations.metrics import COUNTERS, Snapshots, families
-from outbox_core.operations.task_families import BUCKETS
-from outbox_core.stores.mongo.schema import apply_steps
-from outbox_core.telemetry.meters import Count, Raised
+from outbox_core.operations.metrics.prometheus import COUNTERS, Snapshots, families
+from outbox_core.operations.metrics.task_families import BUCKETS
+from outbox_core.schema.steps import apply_steps
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.metrics import Overview
-from outbox_core.telemetry.task_runs import BOUNDS, By, Runs, Series, TaskMetrics
 from tests.cli.scraping import Looking, Samples, samples_of
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness

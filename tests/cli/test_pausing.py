@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from click.testing import CliRunner
 
-from outbox_core.admin.pausing import pause_work
 from outbox_core.cli import outbox, pausing
 from outbox_core.common.limits import Limits
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.drain import drain_tenant
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices
+from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices
+from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.pausing import pause_work
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import append, materialize, said, subscription
 

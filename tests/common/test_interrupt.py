@@ -28,12 +28,12 @@ from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntrop
 from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.mongo.client import connect, may_interrupt
 from outbox_core.engine.run.slice import run_slice
+from outbox_core.engine.store.store import MongoStore
 from outbox_core.errors import BotOverstayedError
 from outbox_core.events.append import append_events
-from outbox_core.events.bots import Bot
-from outbox_core.events.drain import drain_tenant
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.stores.mongo.store import MongoStore
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.examples import new_event, subscription
 from tests.harness.surroundings import KnownBots, new_runtime
 from tests.waiting import awake
@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from outbox_core.dev import EmbeddedMongo
-    from outbox_core.events.bots import Run
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
+    from outbox_core.subscriptions.bots import Run
 
 LIMIT = timedelta(milliseconds=300)
 

@@ -14,8 +14,8 @@ from outbox_core.common.django_schemas import django_connections
 from outbox_core.common.libraries import library_problem
 from outbox_core.common.private_names import Uses
 from outbox_core.errors import ConfigurationError
-from outbox_core.stores.postgres import savepoints
-from outbox_core.stores.postgres.callers import caller_of
+from outbox_core.postgres import savepoints
+from outbox_core.postgres.callers import caller_of
 
 MODULE = """
 class Base:

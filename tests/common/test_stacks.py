@@ -10,7 +10,7 @@ import pytest
 
 from outbox_core.common.stacks import Stack
 from outbox_core.common.system import MAX_WAIT_S
-from outbox_core.lifecycle.leases import ConsumerHeartbeat
+from outbox_core.observers.leases import ConsumerHeartbeat
 from outbox_core.worker.celery.runs import Runs, held_as
 from tests.simulation.observing import watched
 from tests.waiting import wait_until

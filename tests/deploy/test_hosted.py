@@ -16,7 +16,7 @@ from pymongo.uri_parser import parse_uri
 from outbox_core import Outbox
 from outbox_core.engine.mongo.errors import server_error
 from outbox_core.errors import AccessDeniedError, ConfigurationError, TransientError
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 from outbox_core.settings import Settings
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until

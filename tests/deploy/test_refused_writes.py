@@ -15,7 +15,7 @@ from outbox_core import DurableTask, install
 from outbox_core.cli import outbox as commands
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.errors import UnreachableError
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 from outbox_core.settings import Settings
 from tests.cluster.replica_set import ReplicaSet
 from tests.flower.pages import BASIC, serving
@@ -111,7 +111,7 @@ def blocked(replica_set):
     ids=["no-majority", "fsync-lock", "write-block"],
 )
 def test_every_notice_names_the_cause(replica_set, fault, cause, monkeypatch):
-    monkeypatch.setattr("outbox_core.stores.mongo.write_probe._LONGEST_WAIT_S", 2.0)
+    monkeypatch.setattr("outbox_core.operations.health.store.write_probe._LONGEST_WAIT_S", 2.0)
     with installed(replica_set.url, fault.__name__) as app:
         task_id = stall(app)
         assert not is_gauge_set(app)

@@ -14,7 +14,7 @@ from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
 from outbox_core.engine.mongo.abandoned import driver_info
 from outbox_core.engine.store.polling import LimitReads
 from outbox_core.errors import ContentionError
-from outbox_core.stores.mongo.admin import SHARD_KEYS
+from outbox_core.operations.health.store.deployment import SHARD_KEYS
 from tests.deploy.mongo_servers import cluster
 from tests.deploy.site import HOSTED, add_fetch
 from tests.deploy.tagged_runs import TaggedRuns

@@ -31,7 +31,7 @@ from outbox_core.dev import (
 from outbox_core.dev.watchdog import _Child
 from outbox_core.dev.watchdog import main as watchdog_main
 from outbox_core.errors import OutboxError, TransientError
-from outbox_core.stores.mongo.admin import await_primary
+from outbox_core.operations.health.store.deployment import await_primary
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from outbox_core.dev import EmbeddedRedis, Supervisor
 from outbox_core.dev.servers import port_is_open
-from outbox_core.stores.postgres.schema import MIGRATIONS
+from outbox_core.postgres.schema import MIGRATIONS
 from tests.acceptance.stack import READY_WITHIN
 from tests.django.conftest import EXAMPLE, PROJECT, PYTHON
 from tests.tasks.deployment import free_ports

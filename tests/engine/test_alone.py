@@ -28,9 +28,9 @@ from outbox_core.engine.run.jobs import accept_claim, run_effect
 from outbox_core.engine.runtime import EngineRuntime
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.store.effects import MongoEffectStore
-from outbox_core.stores.memory.clock import MemoryClock
-from outbox_core.stores.memory.database import MemoryDatabase
-from outbox_core.stores.memory.driver import Client, Database
+from outbox_core.local.memory.clock import MemoryClock
+from outbox_core.local.memory.database import MemoryDatabase
+from outbox_core.local.memory.driver import Client, Database
 
 LIMITS = Limits()
 
@@ -151,7 +151,7 @@ def run_without_features(program, stdin=b""):
 
 def test_a_call_is_taken_over_without_celery_or_any_feature():
     # The schema also has the features' indexes, so this process reads it and passes it on.
-    from outbox_core.stores.memory.store import schema_indexes  # noqa: PLC0415
+    from outbox_core.local.memory.store import schema_indexes  # noqa: PLC0415
 
     ended = run_without_features(f"runpy.run_path({__file__!r}, run_name='__main__')", pickle.dumps(schema_indexes()))
     assert (ended.returncode, ended.stdout) == (0, b"settled\n"), ended.stderr.decode()

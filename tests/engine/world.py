@@ -1,19 +1,19 @@
 """One bot with flow options on either store, and workers that are driven step by step."""
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.limiters import Offer, Permit, PermitRequest
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.events.append import append_events, new_event
-from outbox_core.events.bots import Bot
-from outbox_core.events.drain import drain_tenant
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain import explain
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 
 LIMITED = "#limit:work"
 

@@ -10,8 +10,8 @@ import pytest
 
 from outbox_core.errors import UnclearCommitError
 from outbox_core.events.append import append_events
-from outbox_core.events.drain import Step
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.subscriptions.drain import Step
 from tests.harness.base import ACME
 from tests.harness.examples import new_event
 from tests.harness.faults import Fault, FaultyStore, When, transient_at

@@ -28,11 +28,11 @@ from outbox_core import InvalidInputError, Outbox, StrictModeError
 from outbox_core.cli import outbox as cli
 from outbox_core.cli.options import parse_time
 from outbox_core.errors import SubscriptionNotFoundError
-from outbox_core.events.bots import Bot
 from outbox_core.handlers import registry
 from outbox_core.local import LocalOutbox
 from outbox_core.sources.files import _items, read_lines
 from outbox_core.sources.github import read_delivery
+from outbox_core.subscriptions.bots import Bot
 from tests.deliveries import EXAMPLES, deliveries_of, issue_payload
 
 OBJECT_ID, KEY = ObjectId("65f0a1b2c3d4e5f601234567"), uuid.UUID(int=7)

@@ -4,15 +4,15 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.events.backfill import give_events
-from outbox_core.events.bots import Bot
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.audit import audit_tenant
 from outbox_core.operations.backfill.running import Backfill
 from outbox_core.operations.backfill.selecting import event_range
+from outbox_core.subscriptions.backfill import give_events
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.testing import OutboxTest
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain_whole, run_whole

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from outbox_core import Match
-from outbox_core.admin.operator_request import operator_request
-from outbox_core.events.retiring import Handover
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.handover import Handovers
+from outbox_core.subscriptions.retiring import Handover
 from tests.events.backfilling import by_subject, expire, publish
 
 pytestmark = pytest.mark.promise("E67", "E68")

@@ -12,8 +12,8 @@ import pytest
 from outbox_core.boards.projectors import Projector
 from outbox_core.common.limits import Limits
 from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
-from outbox_core.events.bots import Bot
 from outbox_core.handlers import Registry, bot, load_bots, projector, projectors, registry
+from outbox_core.subscriptions.bots import Bot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -21,7 +21,7 @@ from outbox_core.dev import EmbeddedMongo
 from outbox_core.engine.mongo.sessions import transaction_options
 from outbox_core.errors import ConfigurationError, ContentionError, InvalidInputError, InvariantError, TransientError
 from outbox_core.events.append import append_in_session
-from outbox_core.events.drain import Step
+from outbox_core.subscriptions.drain import Step
 from tests.harness.base import ACME
 from tests.harness.examples import new_event
 from tests.harness.faults import with_calls

@@ -7,10 +7,10 @@ from celery import Celery, Task
 
 from outbox_core import ConfigurationError, DurableTask, InvalidInputError, Match, install
 from outbox_core.engine.model.workers import WorkerReport
-from outbox_core.events.declaring import SubscriptionSync
-from outbox_core.events.store import DeclarationState
-from outbox_core.events.versions import declared_by
+from outbox_core.events.store.model import DeclarationState
 from outbox_core.operations.handover import Handovers
+from outbox_core.subscriptions.declaring import SubscriptionSync
+from outbox_core.subscriptions.versions import declared_by
 from outbox_core.testing import OutboxTest
 
 pytestmark = pytest.mark.promise("E54")

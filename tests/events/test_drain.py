@@ -15,9 +15,9 @@ from outbox_core.common.ids import join_key
 from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import EventConflictError, InvalidInputError, TransientError
-from outbox_core.events.drain import Step, drain_tenant
-from outbox_core.events.subscribing import add_subscription, enable_subscription
-from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.subscriptions.drain import Step, drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import event, subscription
 from tests.harness.faults import FaultyStore, When, transient_at, with_calls

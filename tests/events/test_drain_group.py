@@ -8,9 +8,9 @@ from bson.raw_bson import RawBSONDocument
 
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.errors import InvariantError, TransientError
-from outbox_core.events.drain import Step, drain_group, drain_tenant
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.audit import audit_tenant
+from outbox_core.subscriptions.drain import Step, drain_group, drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.examples import claim, done, materialize, new_effect, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at
 from tests.simulation.play import append, cursor_of, drain_whole, run_turn, run_whole, until_all_settled

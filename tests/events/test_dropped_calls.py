@@ -3,13 +3,13 @@
 import pytest
 
 from outbox_core import Batch, Match, RetryLater
-from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.repeats import RECEIPTS_OF, WEBHOOK_ID
 from outbox_core.engine.store.outcomes import OutcomeWrites
 from outbox_core.errors import AccessDeniedError
-from outbox_core.events.retiring import Handover
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.operations.handover import Handovers
+from outbox_core.subscriptions.retiring import Handover
 from outbox_core.testing import OutboxTest
 from tests.events.backfilling import expire
 

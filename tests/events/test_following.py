@@ -11,7 +11,7 @@ from outbox_core.events.following.follower import Follower, Interest
 from outbox_core.events.following.reader import Audience, Reader
 from outbox_core.events.following.unrelayed import UnrelayedCheck
 from outbox_core.events.numbering import number_events
-from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.local.memory.clock import MemoryClock
 from tests.events.staging import relay_all, stage
 
 pytestmark = pytest.mark.promise("E69")

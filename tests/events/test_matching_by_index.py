@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_core.events import matching as rule_index
-from outbox_core.events.matching import SubscriptionIndex, index_of
 from outbox_core.events.subscriptions import Match, mismatch
+from outbox_core.subscriptions import matching as rule_index
+from outbox_core.subscriptions.matching import SubscriptionIndex, index_of
 from tests.harness.examples import attributes, subscription
 
 if TYPE_CHECKING:

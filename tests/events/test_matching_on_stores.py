@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain_whole, rows_of, run_whole
 

@@ -12,7 +12,7 @@ from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.common.ids import join_key, projection_key
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import claim, subscription
 from tests.harness.faults import Fault, FaultyStore, When
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.boards.projectors import Projection
-    from outbox_core.events.bots import Run
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.store import TenantStore
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
 
 

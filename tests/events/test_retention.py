@@ -9,12 +9,12 @@ import pytest
 from pymongo.collection import Collection
 
 from outbox_core import ConfigurationError, DefinitiveError, Outbox
-from outbox_core.admin.retention import Pass, prune_tenants
+from outbox_core.engine.run.pruning import Pass, prune_tenants
 from outbox_core.events.append import append_events
 from outbox_core.operations.audit import audit_tenant
 from outbox_core.operations.explain import explain
+from outbox_core.operations.retention.store.events import EventRetention
 from outbox_core.settings import Settings, load_settings
-from outbox_core.stores.mongo.retention import EventRetention
 from tests.engine.world import World, first_letter
 from tests.harness.examples import new_event
 from tests.harness.faults import Death, with_calls
@@ -25,7 +25,7 @@ DAY = timedelta(days=1)
 
 @pytest.fixture
 def world(mongo_harness, monkeypatch):
-    monkeypatch.setattr("outbox_core.stores.mongo.events.JOURNAL_ITEMS", 1)
+    monkeypatch.setattr("outbox_core.events.store.log.JOURNAL_ITEMS", 1)
     return World(mongo_harness)
 
 

@@ -10,9 +10,9 @@ import pytest
 from outbox_core.engine.keys.staged import EVENTS_KEY, StagedKey
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events
-from outbox_core.events.drain import drain_tenant
 from outbox_core.events.staged_events import relay_tenant, staging_calls
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.tasks.sending.staged_calls import relay_staged, unblock_and_relay
 from tests.events.staging import ACME, append, log_of, named, publish, relay_all, stage
 from tests.harness.faults import Death, Fault, FaultyStore, When

@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from outbox_core import Batch, InvalidInputError, Match
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.events.drain import drain_tenant
+from outbox_core.subscriptions.drain import drain_tenant
 
 pytestmark = pytest.mark.promise("E55")
 

@@ -7,14 +7,14 @@ import bson
 import pytest
 
 from outbox_core import Match, TransientError
+from outbox_core.engine.store.store import driver_database
 from outbox_core.engine.workflows.ending import WRITE_RESULT
-from outbox_core.events import launching
-from outbox_core.events.bots import Bot
-from outbox_core.operations import run_retention
-from outbox_core.operations.run_retention import review_runs
+from outbox_core.operations.retention import runs as run_retention
+from outbox_core.operations.retention.runs import review_runs
+from outbox_core.operations.retention.store.runs import MongoRunRecords
 from outbox_core.operations.tasks.data import Retention
-from outbox_core.stores.mongo.run_records import MongoRunRecords
-from outbox_core.stores.mongo.store import driver_database
+from outbox_core.subscriptions import launching
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest
 
 pytestmark = pytest.mark.promise("T25")

@@ -10,8 +10,8 @@ import pytest
 
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import TransientError
-from outbox_core.events.drain import Step, drain_tenant
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.drain import Step, drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at

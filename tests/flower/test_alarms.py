@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from outbox_core.engine.model.outcomes import PassedOver
 from outbox_core.engine.run.running import report_unknown
-from outbox_core.telemetry.meters import Alarm, Target, TargetKind
+from outbox_core.engine.telemetry.meters import Alarm, Target, TargetKind
 from tests.flower.documents import Documents
 from tests.flower.kit_browser import look_on_both, page, pytestmark  # noqa: F401 - pytest uses them
 from tests.flower.pages import MARKUP, links, loaded

@@ -8,7 +8,7 @@ from celery import chord, group
 
 from outbox_core import DurableTask, Limit
 from outbox_core.errors import UnreachableError
-from outbox_core.stores.memory.collection import Collection
+from outbox_core.local.memory.collection import Collection
 from tests.flower.documents import booking
 from tests.flower.pages import MARKUP, links, loaded, text_of
 from tests.tasks.conftest import cli  # noqa: F401 - a fixture

@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from outbox_core.dev.servers import port_is_open
-from outbox_core.events.endpoints import endpoint_key
+from outbox_core.subscriptions.endpoints import endpoint_key
 from tests.flower.browsing import CHROMIUM
 from tests.tasks.deployment import deployment, free_ports
 from tests.waiting import wait_until

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 from pydantic import SecretStr
 
 from outbox_core.errors import OutboxError
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.outbox import Outbox
+from outbox_core.schema.steps import STEPS
 from outbox_core.settings import Settings
-from outbox_core.stores.mongo.schema import STEPS
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 from tests.fuzz.hostile import require_one_clear_line
@@ -23,7 +23,7 @@ from tests.simulation.play import append, cursor_of, drain_whole, run_whole
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.events.bots import Run
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Document, Harness
 
 COLLECTIONS = sorted({one.name for step in STEPS for one in step.collections} | {"schema_versions"})

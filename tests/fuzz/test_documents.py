@@ -20,18 +20,18 @@ from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.states import State
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.telemetry.meters import Alarm, Failure, Raised
+from outbox_core.engine.telemetry.task_runs import By, Runs, Series
 from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.errors import OutboxError
-from outbox_core.lifecycle.consumers import Start
-from outbox_core.lifecycle.observers import Observer
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.ticks import prune_lifecycle
+from outbox_core.observers.consumers import Start
+from outbox_core.observers.observers import Observer
+from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.ticks import prune_lifecycle
 from outbox_core.operations.explain import explain
 from outbox_core.operations.listing import list_effects
-from outbox_core.operations.metrics import exported
+from outbox_core.operations.metrics.prometheus import exported
 from outbox_core.tasks.output.model import End, Page, Position
-from outbox_core.telemetry.meters import Alarm, Failure, Raised
-from outbox_core.telemetry.task_runs import By, Runs, Series
 from tests.engine.world import use_limiter
 from tests.fuzz.door import COLLECTIONS, Door
 from tests.fuzz.hostile import damaged, require_one_clear_line, servers_values

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.events.bots import Bot
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
+    from outbox_core.subscriptions.bots import Bot
 
 ACME, OTHER = "acme", "other"
 

@@ -6,9 +6,9 @@ import itertools
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.engine.model import states as lifecycle
 from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, Attributes, NewEffect, Snapshot
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.outcomes import DELIVERED, RunRecord, Settlement
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.subscriptions import Match, Subscription

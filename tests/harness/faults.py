@@ -9,9 +9,6 @@ from dataclasses import dataclass, fields, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.admin.effects import AdministeredEffects
-from outbox_core.admin.limit_store import LimitAdmin
-from outbox_core.admin.pause_store import PauseStore
 from outbox_core.boards.model import BoardStore, CardStore
 from outbox_core.common.transactions import Transactions
 from outbox_core.engine.limits.limiters import LimiterStore
@@ -19,10 +16,13 @@ from outbox_core.engine.limits.lines import LineStore
 from outbox_core.engine.limits.survey import Surveys
 from outbox_core.engine.store.protocols import EffectWriter
 from outbox_core.errors import TransientError
-from outbox_core.events.data import EventData
 from outbox_core.events.schedules import ScheduleStore
-from outbox_core.events.store import DrainProgress, EventLog, StagedEventStore, SubscriptionStore
-from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
+from outbox_core.events.store.model import DrainProgress, EventLog, StagedEventStore, SubscriptionStore
+from outbox_core.events.store.pauses_protocol import PauseStore
+from outbox_core.observers.store.protocols import ConsumerStore, LifecycleStream
+from outbox_core.operations.events.store.protocol import EventData
+from outbox_core.operations.limits.store.model import LimitAdmin
+from outbox_core.operations.tasks.store.protocol import TaskData
 from outbox_core.store import (
     AuditLog,
     DeploymentMetrics,
@@ -34,7 +34,7 @@ from outbox_core.store import (
     TenantStore,
     UnreachedStore,
 )
-from outbox_core.tasks.data import TaskData
+from outbox_core.tasks.store.effects.model import AdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

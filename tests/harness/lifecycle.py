@@ -6,11 +6,11 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.errors import ContentionError
-from outbox_core.lifecycle.consumers import Start
-from outbox_core.lifecycle.events import CARD_DELETED, LifecycleChange, LifecycleEvent, PriorStatus
+from outbox_core.observers.consumers import Start
+from outbox_core.observers.events import CARD_DELETED, LifecycleChange, LifecycleEvent, PriorStatus
 
 if TYPE_CHECKING:
-    from outbox_core.lifecycle.consumers import Consumer, Lease
+    from outbox_core.observers.consumers import Consumer, Lease
     from outbox_core.store import TenantStore
 
 FIRST_DELETION = datetime(2026, 11, 30, 15, 0, tzinfo=UTC)

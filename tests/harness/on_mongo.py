@@ -12,8 +12,8 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.limits import Limits
 from outbox_core.engine.mongo.client import connect
-from outbox_core.stores.mongo.schema import apply_steps
-from outbox_core.stores.mongo.store import MongoStore
+from outbox_core.engine.store.store import MongoStore
+from outbox_core.schema.steps import apply_steps
 from tests.harness.base import Document, Harness
 from tests.harness.surroundings import CountingEntropy, MovableClock
 from tests.waiting import wait_until

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from outbox_core.boards.projectors import Projector
 from outbox_core.engine.model.hints import Hints
-from outbox_core.events.bots import Bot
 from outbox_core.feature_runtime import Runtime
 from outbox_core.kinds import all_kinds
+from outbox_core.subscriptions.bots import Bot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 from pymongo import MongoClient
 
-from outbox_core.stores.mongo.schema import pending_steps
+from outbox_core.schema.steps import pending_steps
 from tests.harness.prepared import PreparedDatabases
 from tests.harness.upgrading import EFFECTS, write
 

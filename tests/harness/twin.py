@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.stores.memory.clock import MemoryClock
-from outbox_core.stores.memory.store import MemoryStore
+from outbox_core.local.memory.clock import MemoryClock
+from outbox_core.local.memory.store import MemoryStore
 from tests.harness.base import Document, Harness
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from contextlib import contextmanager, suppress
 
 from pymongo.errors import PyMongoError
 
-from outbox_core.stores.mongo.index_builds import read_indexes
-from outbox_core.stores.mongo.schema import STEPS, apply_steps
+from outbox_core.schema.index_builds import read_indexes
+from outbox_core.schema.steps import STEPS, apply_steps
 from tests.cluster.failpoints import fail_point
 from tests.waiting import wait_until
 

@@ -7,7 +7,7 @@ import uuid
 import pytest
 
 from outbox_core.errors import InvalidInputError
-from outbox_core.lifecycle.consumers import require_consumer_id
+from outbox_core.observers.consumers import require_consumer_id
 
 HOST, PROCESS_ID = "web-1.example.com", 4321
 

@@ -14,9 +14,9 @@ from outbox_core import LifecycleConsumer, Observation, Observer, Outbox
 from outbox_core.common.limits import Limits
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import Registry, observer
-from outbox_core.lifecycle.consumers import Poll, Start
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.ticks import dispatch_polls
+from outbox_core.observers.consumers import Poll, Start
+from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.ticks import dispatch_polls
 from tests.harness.examples import said
 from tests.simulation.observing import Cache, delete, poll_to_rest, put_cards, watched
 from tests.simulation.observing import observer as observing

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.errors import ObserverActedError
-from outbox_core.lifecycle.consumers import Poll, PollReport, Start
-from outbox_core.lifecycle.events import CARD_DELETED, LifecycleEvent, PriorStatus
-from outbox_core.lifecycle.listeners import ProcessListeners
-from outbox_core.lifecycle.observers import observing
-from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.observers.consumers import Poll, PollReport, Start
+from outbox_core.observers.events import CARD_DELETED, LifecycleEvent, PriorStatus
+from outbox_core.observers.listeners import ProcessListeners
+from outbox_core.observers.observers import observing
+from outbox_core.observers.poll import observe_lifecycle
 from tests.harness.surroundings import CountingEntropy, KnownBots, RecordingHints, new_runtime
 from tests.harness.twin import TwinHarness
 from tests.simulation.observing import Cache, cursor, delete, observer, put_cards

@@ -10,10 +10,10 @@ import pytest
 
 from outbox_core.errors import TransientError
 from outbox_core.feature_runtime import LifecycleListeners
-from outbox_core.lifecycle.api import Consumers
-from outbox_core.lifecycle.consumers import Poll
-from outbox_core.lifecycle.delivery import RECONCILING
-from outbox_core.lifecycle.poll import ConsumerHeartbeat, observe_lifecycle
+from outbox_core.observers.api import Consumers
+from outbox_core.observers.consumers import Poll
+from outbox_core.observers.delivery import RECONCILING
+from outbox_core.observers.poll import ConsumerHeartbeat, observe_lifecycle
 from outbox_core.worker.lifecycle_consumer import LifecycleConsumer
 from tests.harness.base import ACME
 from tests.harness.examples import said
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.observers.events import LifecycleEvent
     from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 

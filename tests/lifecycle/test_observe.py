@@ -11,9 +11,9 @@ import pytest
 
 from outbox_core.boards.api import Boards
 from outbox_core.errors import LeaseLostError, ObserverActedError, TransientError
-from outbox_core.lifecycle.consumers import LetterState, Poll, Start
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.states import RETRIES, retry_delay
+from outbox_core.observers.consumers import LetterState, Poll, Start
+from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.states import RETRIES, retry_delay
 from tests.harness.examples import said
 from tests.harness.faults import with_calls
 from tests.simulation.observing import (
@@ -28,7 +28,7 @@ from tests.simulation.observing import (
 )
 
 if TYPE_CHECKING:
-    from outbox_core.lifecycle.observers import Observation, Reconciliation
+    from outbox_core.observers.observers import Observation, Reconciliation
     from tests.harness.base import Harness
 
 

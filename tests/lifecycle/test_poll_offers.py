@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.engine.model.hints import Hints
-from outbox_core.lifecycle.consumers import Poll, Start
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.states import retry_delay
-from outbox_core.lifecycle.ticks import dispatch_polls, wake_consumers
+from outbox_core.observers.consumers import Poll, Start
+from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.states import retry_delay
+from outbox_core.observers.ticks import dispatch_polls, wake_consumers
 from tests.harness.examples import said
 from tests.harness.lifecycle import CURSORS, row, tell_many
 from tests.simulation.observing import Cache, cursor, delete, observer, poll_to_rest, put_cards, watched
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.lifecycle.observers import Observer
+    from outbox_core.observers.observers import Observer
     from tests.harness.base import Harness
 
 

@@ -10,10 +10,10 @@ import pytest
 
 from outbox_core.common.limits import Limits
 from outbox_core.errors import TransientError
-from outbox_core.lifecycle.api import Consumers
-from outbox_core.lifecycle.consumers import LetterState, Poll, Start
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.ticks import Pruned, prune_lifecycle
+from outbox_core.observers.api import Consumers
+from outbox_core.observers.consumers import LetterState, Poll, Start
+from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.ticks import Pruned, prune_lifecycle
 from tests.harness.examples import said
 from tests.harness.faults import FaultyStore, with_calls
 from tests.harness.lifecycle import CURSORS, begun, deletion, register, tell, tell_many

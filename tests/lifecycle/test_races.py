@@ -18,11 +18,11 @@ from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
 from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.mongo.client import connect
+from outbox_core.engine.store.store import MongoStore
 from outbox_core.feature_runtime import LifecycleListeners, Runtime
-from outbox_core.lifecycle.consumers import Poll, Start
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.ticks import prune_lifecycle
-from outbox_core.stores.mongo.store import MongoStore
+from outbox_core.observers.consumers import Poll, Start
+from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.ticks import prune_lifecycle
 from tests.harness.base import ACME
 from tests.harness.lifecycle import tell_many
 from tests.harness.surroundings import KnownBots, new_runtime
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.dev import EmbeddedMongo
-    from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.observers.events import LifecycleEvent
     from outbox_core.store import TenantStore
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness

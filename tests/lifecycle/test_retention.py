@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from outbox_core.lifecycle.consumers import Consumer, Start, floor_of
+from outbox_core.observers.consumers import Consumer, Start, floor_of
 
 _AT = datetime(2026, 11, 30, tzinfo=UTC)
 

@@ -12,8 +12,8 @@ from outbox_core import LifecycleConsumer, Observer, Outbox, Start
 from outbox_core.common.limits import Limits
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.handlers import observers
-from outbox_core.lifecycle.consumers import Poll
-from outbox_core.lifecycle.delivery import ConsumerPoll
+from outbox_core.observers.consumers import Poll
+from outbox_core.observers.delivery import ConsumerPoll
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.stores.postgres.deployment import Deployment, postgres_server
@@ -86,9 +86,9 @@ def restarted(site, monkeypatch):
     killed = []
     release = ConsumerPoll.release
     monkeypatch.setattr(ConsumerPoll, "release", lambda *args: killed or release(*args))
-    monkeypatch.setattr("outbox_core.lifecycle.poll.owner_name", lambda _: f"process {next(numbers)}")
+    monkeypatch.setattr("outbox_core.observers.poll.owner_name", lambda _: f"process {next(numbers)}")
     for module in ("poll", "delivery"):
-        monkeypatch.setattr(f"outbox_core.lifecycle.{module}.reraise_shutdown", reraise)
+        monkeypatch.setattr(f"outbox_core.observers.{module}.reraise_shutdown", reraise)
 
     def run(one):
         for _ in range(30):

@@ -75,7 +75,7 @@ def check_retry_later(kit):
 
 
 def check_steps(kit):
-    run_example("tasks.steps.api.Steps")
+    run_example("workflows.api.Steps")
     run_example("Outbox.signal")
     assert results(kit) == ["Approved by ada"]
     assert output.getvalue().count("Reserved 17") == 1

@@ -19,8 +19,8 @@ from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import PyMongoError
 
 from outbox_core import AskRefusedError, DurableTask, OutboxTransaction, StepTimeoutError, install
-from outbox_core.tasks.steps.api import Steps
 from outbox_core.testing import OutboxTest
+from outbox_core.workflows.api import Steps
 from tests.manual.programs import programs_of
 
 SCENARIOS = {}
@@ -91,7 +91,7 @@ def readme(code):
             assert lines == ["Please approve refund 17", "Refund 17 approved by Ann"]
 
 
-@scenario("outbox_core/tasks/steps/api.py", "fulfil")
+@scenario("outbox_core/workflows/api.py", "fulfil")
 def docstring(code):
     lines = []
     run_with_app(code, print=lines.append)

@@ -15,8 +15,8 @@ from outbox_core import Run
 from outbox_core.boards.projectors import Projection
 from outbox_core.engine.model.effect import Attributes, Snapshot
 from outbox_core.events.model import Event
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Match, Subscription
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.manual.target import Target
 
 if TYPE_CHECKING:

@@ -18,10 +18,10 @@ import examples.bots  # Registers the bots.
 import outbox_core
 from outbox_core import dev, webhook
 from outbox_core.common.limits import Limits
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from pymongo import MongoClient
 from outbox_core import Outbox
 from outbox_core.cli import outbox
 from outbox_core.common.limits import duration_text
-from outbox_core.lifecycle.states import RETRIES
+from outbox_core.observers.states import RETRIES
 from outbox_core.settings import variable_names
 from tests.waiting import wait_until
 

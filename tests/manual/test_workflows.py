@@ -12,8 +12,8 @@ from celery import Celery
 
 from outbox_core import AskRefusedError, Match, install
 from outbox_core.common.check_catalogue import Check
-from outbox_core.tasks.steps.api import Steps
 from outbox_core.testing import OutboxTest
+from outbox_core.workflows.api import Steps
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "how-to/workflow-rules.md").read_text("utf-8")

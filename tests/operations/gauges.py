@@ -1,6 +1,6 @@
 """Read the values of a metric."""
 
-from outbox_core.operations.metrics import exported, families
+from outbox_core.operations.metrics.prometheus import exported, families
 
 WANTED = "outbox_wanted_processes"
 

@@ -9,16 +9,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from outbox_core.admin.dead_letters import DeadFilter, LetterKind, Settling
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import DONE_TTL
+from outbox_core.engine.model.dead_letters import DeadFilter, LetterKind, Settling
 from outbox_core.engine.model.effect import DEAD_EVENT
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.audit import NUMBERS, audit_tenant
 from outbox_core.operations.dead_letters import list_dead_letters, settle_dead_letters
 from outbox_core.operations.replay import RateLimiter, rematch_event
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import attributes, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls
@@ -29,8 +29,8 @@ from tests.simulation.play import append, drain, drain_whole, run_whole
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.admin.effects import CreatedEffect
     from outbox_core.operations.audit.report import AuditReport
+    from outbox_core.tasks.store.effects.model import CreatedEffect
     from tests.harness.base import Harness
 
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.admin.dead_letters import REPAIRED
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.ids import join_key
+from outbox_core.engine.model.dead_letters import REPAIRED
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.errors import TransientError, UnclearCommitError
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.audit.report import Repair

@@ -7,9 +7,9 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import ConfigurationError, Outbox, Start
-from outbox_core.admin.retention import Pass
 from outbox_core.common.limits import DONE_TTL, Limits
-from outbox_core.lifecycle.ticks import prune_audit
+from outbox_core.engine.run.pruning import Pass
+from outbox_core.observers.ticks import prune_audit
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.settings import Settings, load_settings
 from tests.operations.missing_rows import E1, SAID, gone, pending

@@ -72,7 +72,7 @@ def test_a_given_id_identifies_the_signal(service):
 
 def test_a_task_that_refuses_the_signal_does_not_stop_the_others(service, monkeypatch):
     service.outbox.signal("one", "unrelated")
-    monkeypatch.setattr("outbox_core.tasks.steps.delivering.MAX_SIGNALS", 1)
+    monkeypatch.setattr("outbox_core.tasks.signals.delivering.MAX_SIGNALS", 1)
     report = send(service)
     assert (report.settled, report.failed, signalled(service)) == (2, 1, ["three yes", "two yes"])
     assert "takes at most" in report.failures[service.row.effect_id]

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.admin.dead_letters import (
+from outbox_core.boards.model import Card
+from outbox_core.common.ids import join_key
+from outbox_core.engine.model.dead_letters import (
     DeadFilter,
     LetterGroup,
     LetterKind,
@@ -17,9 +19,7 @@ from outbox_core.admin.dead_letters import (
     Settling,
     delivery_letter_id,
 )
-from outbox_core.admin.operator_request import OperatorRequest
-from outbox_core.boards.model import Card
-from outbox_core.common.ids import join_key
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import (
     DefinitiveError,
@@ -28,8 +28,7 @@ from outbox_core.errors import (
     TransientError,
     UnstorableRowError,
 )
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.observers.poll import observe_lifecycle
 from outbox_core.operations.dead_letters import (
     DeadLetters,
     dead_filter,
@@ -39,6 +38,7 @@ from outbox_core.operations.dead_letters import (
     whole_letter,
 )
 from outbox_core.operations.replay import RateLimiter, rematch_event
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Fault, FaultyStore, When, transient_at, with_calls
@@ -51,9 +51,9 @@ from tests.simulation.play import append, drain_whole, rows_of, run_whole, until
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.events.bots import Run
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
 
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.boards.model import Card
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.pauses.scopes import Pause, PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import (
@@ -20,9 +20,7 @@ from outbox_core.errors import (
     RetryLater,
     SubscriptionNotFoundError,
 )
-from outbox_core.events.drain import drain_tenant
-from outbox_core.events.store import JOURNAL_ITEMS
-from outbox_core.events.subscribing import add_subscription, enable_subscription
+from outbox_core.events.store.model import JOURNAL_ITEMS
 from outbox_core.events.subscriptions import Term
 from outbox_core.operations.explain import explain
 from outbox_core.operations.explain.model import (
@@ -33,6 +31,8 @@ from outbox_core.operations.explain.model import (
     MatchOutcome,
     SubscriptionExplanation,
 )
+from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
 from tests.harness.examples import claim, subscription
 from tests.harness.faults import with_calls
 from tests.simulation.audited import EVENTS, OVERSIZED, lived

@@ -8,8 +8,8 @@ import pytest
 
 from outbox_core import InvalidInputError
 from outbox_core.operations.tasks.searching import parse_tags
-from outbox_core.stores.codec.tag_indexes import TAG_INDEXES
 from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.store.tag_indexes import TAG_INDEXES
 from tests.harness.workers import report
 from tests.operations.rows import DAY, DONE, FAILED, OPERATOR, USER, given, ids, inherited, keys_read, outbox_on, row
 

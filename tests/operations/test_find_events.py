@@ -8,10 +8,10 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import InvalidInputError, Match, install
-from outbox_core.events.matching import effects_for_event
 from outbox_core.events.model import Horizon
-from outbox_core.operations.doctor import Doctor
 from outbox_core.operations.events import query, reading
+from outbox_core.operations.health.doctor import Doctor
+from outbox_core.subscriptions.matching import effects_for_event
 from tests.operations.rows import WAITING, stage
 
 pytestmark = pytest.mark.promise("E61")

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from outbox_core import Match
-from outbox_core.events.store import DeclarationState
-from outbox_core.operations.doctor import Doctor
+from outbox_core.events.store.model import DeclarationState
+from outbox_core.operations.health.doctor import Doctor
 from outbox_core.tasks.registry import Dependencies
 from tests.harness.lifecycle import register
 

@@ -10,9 +10,9 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import limit_fields
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations import demand
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 from outbox_core.operations.limits import describing
-from outbox_core.tasks.running.revoking import remaining_after_purge
+from outbox_core.tasks.revoking.control import remaining_after_purge
 from tests.harness.workers import report
 from tests.operations.parking import WHO, crawler, mongo_crawler  # noqa: F401 - fixtures
 

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from outbox_core import ConfigurationError, DefinitiveError, Match
-from outbox_core.operations.letter_retention import discard_old_letters
+from outbox_core.operations.retention.letters import discard_old_letters
 from outbox_core.settings import parse_settings
 from outbox_core.testing import OutboxTest
 from tests.acceptance.conftest import stack  # noqa: F401 - a fixture

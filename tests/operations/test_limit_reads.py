@@ -5,14 +5,14 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import Limit
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.limits.store.limiters_codec import OPERATED
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.workers import WorkerReport, limit_fields
 from outbox_core.operations.limits import describing, stale
 from outbox_core.operations.limits.changing import LimitChanges
+from outbox_core.operations.limits.store import changes as limit_admin
 from outbox_core.operations.limits.targets import Part
-from outbox_core.stores.mongo import limit_admin
 from tests.engine.limits.keyed import Keyed, by_key
 
 pytestmark = [pytest.mark.promise("F06", "F07"), pytest.mark.usefixtures("own_limits")]

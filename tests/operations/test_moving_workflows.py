@@ -8,7 +8,7 @@ import pytest
 
 from outbox_core import InvalidInputError
 from outbox_core.engine.model.effect import NewTask
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 from outbox_core.telemetry.metrics import ActiveAlarm
 from tests.tasks.steps.releases import OPERATOR, Service
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 from celery import group
 
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 from tests.flower.pages import BASIC, MARKUP, loaded, serving, submit
 from tests.operations.flows import start
 from tests.tasks.canvas.shop import OPERATOR

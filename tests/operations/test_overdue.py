@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core import Batch
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 from tests.harness.lifecycle import register, tell_many
 from tests.harness.workers import report
 

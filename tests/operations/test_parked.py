@@ -9,10 +9,10 @@ from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.limits.limiters import Ticket
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import Unrunnable
+from outbox_core.operations.health.store.deployment import MongoRestore
 from outbox_core.operations.restore import declare_restore
 from outbox_core.operations.tasks.pausing import task_scope
 from outbox_core.operations.tasks.sweeping import sweep_tasks
-from outbox_core.stores.mongo.admin import MongoRestore
 from outbox_core.worker.upkeep.clock_steps import ClockSteps
 from tests.harness.examples import said
 from tests.operations.parking import WHO, crawler, mongo_crawler  # noqa: F401 - fixtures

@@ -4,9 +4,9 @@ import pytest
 from celery import Celery
 
 from outbox_core import Limit
-from outbox_core.lifecycle.api import audit_fields
+from outbox_core.observers.api import audit_fields
+from outbox_core.schema.steps import STEPS
 from outbox_core.settings import Settings
-from outbox_core.stores.mongo.schema import STEPS
 from outbox_core.testing import OutboxTest
 from tests.harness.apps import installed
 

@@ -6,8 +6,8 @@ import pytest
 
 from outbox_core.events.append import append_events
 from outbox_core.operations.audit import audit_tenant
+from outbox_core.operations.health.store.deployment import MongoRestore
 from outbox_core.operations.restore import declare_restore
-from outbox_core.stores.mongo.admin import MongoRestore
 from tests.engine.world import World
 from tests.harness.examples import new_event, said
 from tests.harness.lifecycle import tell_many

@@ -5,11 +5,11 @@ from datetime import UTC, datetime, timedelta
 import bson
 import pytest
 
-from outbox_core.operations.storage import describe_storage, projected_events, projected_work
-from outbox_core.stores.mongo import storage
-from outbox_core.stores.mongo.run_records import MongoRunRecords
-from outbox_core.stores.mongo.storage import read_storage
-from outbox_core.stores.mongo.store import driver_database
+from outbox_core.engine.store.store import driver_database
+from outbox_core.operations.health.storage import describe_storage, projected_events, projected_work
+from outbox_core.operations.health.store import storage
+from outbox_core.operations.health.store.storage import read_storage
+from outbox_core.operations.retention.store.runs import MongoRunRecords
 
 HOUR = timedelta(hours=1)
 DISK_RATIO = 0.6

@@ -5,7 +5,7 @@ import pytest
 from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.engine.workflows.store.paths_codec import patch_field
 from outbox_core.errors import InvalidInputError
-from outbox_core.operations.metrics import exported, families
+from outbox_core.operations.metrics.prometheus import exported, families
 from outbox_core.operations.tasks import versions
 from tests.operations.rows import DONE, FAILED, USER, given, ids, row
 

@@ -5,15 +5,15 @@ from uuid import NAMESPACE_URL, uuid4, uuid5
 import pytest
 
 from outbox_core import InvalidInputError, Match
-from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.telemetry.task_runs import By, Series
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.summary import task_metrics
-from outbox_core.stores.mongo import matches
+from outbox_core.operations.upkeep.ticks import unblock_tenants
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.telemetry.task_runs import By, Series
-from outbox_core.worker.upkeep.ticks import unblock_tenants
+from outbox_core.tasks.store import matches
 
 pytestmark = pytest.mark.promise("E64")
 

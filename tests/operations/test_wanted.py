@@ -7,11 +7,11 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core.cli import outbox as commands
+from outbox_core.engine.telemetry.task_runs import By, Series, TaskMetrics
 from outbox_core.errors import TransientError
-from outbox_core.operations.task_families import task_families
-from outbox_core.stores.mongo.metrics import MongoMetricsStore
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
+from outbox_core.operations.metrics.task_families import task_families
 from outbox_core.telemetry.metrics import Overview
-from outbox_core.telemetry.task_runs import By, Series, TaskMetrics
 from tests.cli.scraping import Looking, samples_of
 from tests.harness.upgrading import without_steps
 from tests.operations.gauges import WANTED, values

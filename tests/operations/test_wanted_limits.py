@@ -10,9 +10,9 @@ from outbox_core import Limit
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.lines import line_id
 from outbox_core.engine.model.workers import limit_fields
-from outbox_core.operations.doctor import Doctor
-from outbox_core.operations.metrics import exported, families
-from outbox_core.worker.upkeep.ticks import dispatch_slices
+from outbox_core.operations.health.doctor import Doctor
+from outbox_core.operations.metrics.prometheus import exported, families
+from outbox_core.operations.upkeep.ticks import dispatch_slices
 from tests.harness.workers import report
 from tests.operations.parking import WHO, crawler, mongo_crawler  # noqa: F401 - fixtures
 from tests.stores.mongo.profiling import profiled

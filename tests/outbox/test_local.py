@@ -14,16 +14,16 @@ import pytest
 import outbox_core.local
 from outbox_core import Outbox, RetryLater, bot, projector
 from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxError
-from outbox_core.events.bots import Bot
 from outbox_core.handlers import projectors, registry
 from outbox_core.local import LocalOutbox, choose_bots
-from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.local.memory.clock import MemoryClock
+from outbox_core.subscriptions.bots import Bot
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.boards.projectors import Projection
-    from outbox_core.events.bots import Run
+    from outbox_core.subscriptions.bots import Run
 
 
 def local(

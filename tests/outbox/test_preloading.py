@@ -11,8 +11,8 @@ from uuid import uuid4
 import pytest
 
 from outbox_core.common.process import PerProcess
-from outbox_core.lifecycle.listeners import BoundedCall
-from outbox_core.telemetry.context import LogThrottle
+from outbox_core.engine.telemetry.context import LogThrottle
+from outbox_core.observers.listeners import BoundedCall
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 

@@ -13,13 +13,13 @@ from pydantic import BaseModel, Field
 from outbox_core import DefinitiveError, Match, RetryLater, install
 from outbox_core.common.limits import Limits
 from outbox_core.errors import OutboxError
-from outbox_core.events.bots import Bot
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest, Ran
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.events.bots import Run
+    from outbox_core.subscriptions.bots import Run
 
 
 def outbox_with(function: Callable[..., object], **more: object) -> OutboxTest:

@@ -3,7 +3,7 @@
 import re
 from dataclasses import dataclass, field
 
-from outbox_core.stores.mongo.matches import _SEARCHED
+from outbox_core.tasks.store.matches import _SEARCHED
 
 N = 120
 """More than any list shows by default."""
@@ -44,7 +44,7 @@ COUNTS = Reason(
     "counts at most 25,000",
     {
         "operations.tasks.summary.SUMMARY_BUDGET": 160,
-        "stores.mongo.task_counts.PAGES_PER_BUDGET": 8,
+        "operations.metrics.store.task_counts.PAGES_PER_BUDGET": 8,
         "operations.tasks.names._BUDGET": 160,
     },
 )
@@ -64,35 +64,35 @@ EFFECT_PAGE = Reason(
     {
         "operations.listing.MAX_SCANNED_PER_CALL": 100,
         "operations.listing._EVENT_BATCH": 100,
-        "stores.mongo.effects.listing.MAX_SCANNED": 100,
+        "tasks.store.effects.listing.MAX_SCANNED": 100,
     },
     says=PAGE.says,
 )
 LAUNCHES = Reason(
     "latest 100,000 launches",
-    {"stores.mongo.matches._SEARCHED": {states: limit and N for states, limit in _SEARCHED.items()}},
+    {"tasks.store.matches._SEARCHED": {states: limit and N for states, limit in _SEARCHED.items()}},
 )
 QUICK_LOOK = Reason("looks for bots' work for 0.25 s", PAGE.constants)
 JOURNAL = Reason(
     "at most 1,000 keys of the journal for each event",
-    {"stores.mongo.events.MAX_EVENT_BATCH": 100, "stores.mongo.event_search.MAX_EVENT_BATCH": 100},
+    {"events.store.log.MAX_EVENT_BATCH": 100, "operations.events.store.search.MAX_EVENT_BATCH": 100},
 )
 SAMPLES = Reason(
     "samples at most 20,000",
     {
-        "stores.mongo.event_search._MAX_SUBSCRIPTIONS": 100,
-        "stores.mongo.admin._SAMPLE": 100,
-        "stores.mongo.future_times._SAMPLE": 20,
-        "stores.mongo.storage._SAMPLED": 20,
-        "stores.mongo.storage._COUNTED": 100,
+        "operations.events.store.search._MAX_SUBSCRIPTIONS": 100,
+        "operations.health.store.deployment._SAMPLE": 100,
+        "operations.health.store.future_times._SAMPLE": 20,
+        "operations.health.store.storage._SAMPLED": 20,
+        "operations.health.store.storage._COUNTED": 100,
     },
 )
-REPAIR = Reason("checks 10,000 tenants in each query, every ten minutes", {"worker.upkeep.ticks._REPAIR_PAGE": 100})
+REPAIR = Reason("checks 10,000 tenants in each query, every ten minutes", {"operations.upkeep.ticks._REPAIR_PAGE": 100})
 PROGRESS = Reason(
     "says how far it has read",
     {
         "common.scanning._REPORT_EVERY": dict.fromkeys(("tasks", "events", "tenants"), 10),
-        "stores.mongo.event_search._TENANTS_PER_READ": 50,
+        "operations.events.store.search._TENANTS_PER_READ": 50,
         "operations.events.reading._SEARCHED_PER_SCAN": 100,
     },
     counts=r"read ([\d,]+) \w+ so far",

@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core.engine.model.effect import STORE_CALLS, NewTask
 from outbox_core.operations.tasks.query import TaskQuery
-from outbox_core.stores.mongo.search import MongoSearch
+from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
 

@@ -8,9 +8,9 @@ from click.testing import CliRunner
 from pymongo.errors import ExecutionTimeout, NetworkTimeout
 
 from outbox_core import TransientError
-from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.cli import outbox as commands
 from outbox_core.common.scanning import note_scanned
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.mongo.errors import as_outbox_error
 from outbox_core.operations.tasks.query import TaskQuery
 from tests.cluster.failpoints import blocked, failing, refused

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.common.ids import join_key
 from outbox_core.errors import DefinitiveError
-from outbox_core.events.drain import Step, drain_tenant
-from outbox_core.events.subscribing import add_subscription, enable_subscription
+from outbox_core.subscriptions.drain import Step, drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.play import append, drain_whole, run_whole
 
 if TYPE_CHECKING:
-    from outbox_core.events.bots import Run
     from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Document, Harness
 
 OVERSIZED = ["x" * 1_000] * 20

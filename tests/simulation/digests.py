@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_core.stores.memory.collection import Collection, Cursor
+from outbox_core.local.memory.collection import Collection, Cursor
 from tests.simulation.workers.server import Server
 
 FILES = (

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Card
-from outbox_core.lifecycle.consumers import Poll, PollReport, Start
-from outbox_core.lifecycle.observers import Observation, Observer, Reconciliation
-from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.observers.consumers import Poll, PollReport, Start
+from outbox_core.observers.observers import Observation, Observer, Reconciliation
+from outbox_core.observers.poll import observe_lifecycle
 
 if TYPE_CHECKING:
     from collections.abc import Callable

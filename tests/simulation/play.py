@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.append import append_events
-from outbox_core.events.drain import Step, drain_tenant
+from outbox_core.subscriptions.drain import Step, drain_tenant
 from tests.harness.examples import new_event
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.events.append import Appended
-    from outbox_core.events.drain import DrainReport
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
+    from outbox_core.subscriptions.drain import DrainReport
     from tests.harness.base import Document, Harness
 
 

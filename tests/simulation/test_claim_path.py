@@ -10,8 +10,8 @@ from celery import chain, chord
 from outbox_core import Batch
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.effect import NewTask
-from outbox_core.events.bots import Bot
 from outbox_core.operations.tasks.data import Retention
+from outbox_core.subscriptions.bots import Bot
 from tests.harness.workers import report
 from tests.simulation.disturbing import send
 from tests.simulation.driving import OPERATOR, OPTIONS, define, run_until

@@ -12,12 +12,12 @@ from zlib import crc32
 
 import pytest
 
-from outbox_core.admin.limit_store import LimitAdmin
-from outbox_core.admin.pause_store import PauseStore
 from outbox_core.engine.limits.limiters import LimiterStore
 from outbox_core.engine.limits.lines import LineStore
 from outbox_core.engine.limits.survey import Surveys
 from outbox_core.events.schedules import ScheduleStore
+from outbox_core.events.store.pauses_protocol import PauseStore
+from outbox_core.operations.limits.store.model import LimitAdmin
 from outbox_core.store import Maintenance, RetentionStore, TenantGroup
 from tests.harness.faults import PORTS, When, port_methods
 from tests.simulation.crash.every_play import PLAYS

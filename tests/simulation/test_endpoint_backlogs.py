@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from outbox_core.engine.model.flow import NO_FLOW, Flow
-from outbox_core.events.bots import Bot
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.telemetry.stored_meters import StoredMeters
 from tests.simulation.workers.simulation import simulated
 

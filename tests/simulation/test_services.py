@@ -6,12 +6,12 @@ from celery import Task, chain, chord
 from outbox_core import Batch
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.telemetry.task_runs import By, Series
 from outbox_core.engine.workflows.ending import ending_canvas, storing_revoked
 from outbox_core.engine.workflows.steps import plain_message
 from outbox_core.operations import handover
-from outbox_core.operations.metrics import exported
+from outbox_core.operations.metrics.prometheus import exported
 from outbox_core.tasks.canvas.backend import DurableBackend
-from outbox_core.telemetry.task_runs import By, Series
 from tests.simulation.workers.services import OPTIONS, Release, simulated_site
 
 pytestmark = pytest.mark.long

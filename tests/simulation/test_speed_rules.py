@@ -263,7 +263,7 @@ RULES = {
     "combined-write": Rule(
         "outbox_core.engine.settle.combined.CombinedCommit.is_possible", returning(False), CHAINS, MEAN
     ),
-    "call-with-suspension": Rule("outbox_core.tasks.steps.calling._may_suspend_with", returning(False), STEPS, MEAN),
+    "call-with-suspension": Rule("outbox_core.workflows.calling._may_suspend_with", returning(False), STEPS, MEAN),
     "resumed-by-outcome": Rule("outbox_core.engine.settle.combined.resuming_call", returning(), STEPS, MEAN),
 }
 QUICK = {"stream", "claim-by-id", "claim-from-document", "overflow", "stored-as-claimed", "combined-write"}

@@ -19,8 +19,8 @@ from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.effect import Claim
 from outbox_core.errors import EventConflictError, OutboxError
-from outbox_core.events.store import Allocation, Head
-from outbox_core.lifecycle.consumers import Consumer
+from outbox_core.events.store.model import Allocation, Head
+from outbox_core.observers.consumers import Consumer
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.twin import TwinHarness
 from tests.tiers import SOAK

@@ -16,19 +16,19 @@ from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
 from outbox_core.engine.model.effect import BOARD, FORGE
 from outbox_core.engine.model.hints import Hints
+from outbox_core.engine.store.store import MongoStore
 from outbox_core.errors import CardNotFoundError, ContentionError, DefinitiveError, InvalidInputError
-from outbox_core.events.drain import drain_tenant
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import Match, Subscription
 from outbox_core.handlers import Registry
+from outbox_core.local.memory.clock import MemoryClock
+from outbox_core.local.memory.store import MemoryStore
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.files import read_lines
 from outbox_core.sources.github import read_delivery
 from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.store import TenantStore
-from outbox_core.stores.memory.clock import MemoryClock
-from outbox_core.stores.memory.store import MemoryStore
-from outbox_core.stores.mongo.store import MongoStore
+from outbox_core.subscriptions.drain import drain_tenant
 from tests.deliveries import EXAMPLES, delivery_files, issue_payload, pull_payload
 from tests.harness.faults import FaultyStore, transient_at, with_calls
 from tests.harness.surroundings import new_runtime

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.errors import InvalidInputError, TransientError
-from outbox_core.lifecycle.consumers import Start
+from outbox_core.observers.consumers import Start
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.github import read_delivery
 from outbox_core.sources.ingest import ingest_delivery

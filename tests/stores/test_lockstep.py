@@ -8,12 +8,12 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
-from outbox_core.admin.dead_letters import DeadFilter, LetterKind, LetterPosition
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.dead_letters import DeadFilter, LetterKind, LetterPosition
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.outcomes import Settlement
 from outbox_core.events.model import Mark, Poison
-from outbox_core.events.store import JournalEntry
+from outbox_core.events.store.model import JournalEntry
 from tests.harness.examples import SETTLING, by_edge, dead_event, event, new_effect, run_record, settle_claim
 from tests.simulation.two_stores import UNIT, TwoStores, run_in_lockstep
 

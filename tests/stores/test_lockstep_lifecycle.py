@@ -9,8 +9,8 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
-from outbox_core.lifecycle.consumers import Lease, Start
-from outbox_core.lifecycle.events import UnreadableEvent
+from outbox_core.observers.consumers import Lease, Start
+from outbox_core.observers.events import UnreadableEvent
 from tests.harness.examples import said
 from tests.harness.lifecycle import deletion
 from tests.simulation.two_stores import UNIT, TwoStores, comparable, run_in_lockstep
@@ -18,8 +18,8 @@ from tests.simulation.two_stores import UNIT, TwoStores, comparable, run_in_lock
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from outbox_core.lifecycle.events import StreamEntry
-    from outbox_core.lifecycle.store import ConsumerStore
+    from outbox_core.observers.events import StreamEntry
+    from outbox_core.observers.store.protocols import ConsumerStore
     from outbox_core.store import TenantStore
     from tests.harness.base import Document, Harness
     from tests.harness.on_mongo import MongoDatabases

@@ -8,9 +8,9 @@ import pytest
 from pymongo.errors import OperationFailure
 
 from outbox_core.engine.mongo.errors import is_contention
-from outbox_core.stores.memory.filters import matching
-from outbox_core.stores.memory.scans import Wanted, scan
-from outbox_core.stores.memory.tables import Table
+from outbox_core.local.memory.filters import matching
+from outbox_core.local.memory.scans import Wanted, scan
+from outbox_core.local.memory.tables import Table
 
 pytestmark = pytest.mark.quick
 

@@ -25,7 +25,7 @@ from outbox_core.dev import Supervisor, find_mongod
 from outbox_core.dev.programs import runnable
 from outbox_core.dev.servers import port_is_open
 from outbox_core.settings import Settings
-from outbox_core.tasks.running.revoking import DurableControl
+from outbox_core.tasks.revoking.control import DurableControl
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import free_ports
 

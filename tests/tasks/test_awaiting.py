@@ -272,7 +272,7 @@ def test_an_inline_error_link_runs_although_the_lifespan_raises(app, divide):
 
 
 def test_tasks_wait_for_a_lifespan_that_raises_which_is_reported_once(app, caplog, monkeypatch):
-    monkeypatch.setattr("outbox_core.tasks.running.lifespan._RETRY_S", 0.0001)
+    monkeypatch.setattr("outbox_core.tasks.lifespan._RETRY_S", 0.0001)
     pool = Pool(failures=3)
     job = use_lifespan(app, pool)
     with OutboxTest(app=app, bots={}) as kit:

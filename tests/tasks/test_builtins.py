@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 from kombu.exceptions import OperationalError
 
-from outbox_core.tasks import builtins
+from outbox_core.running import builtins
 
 pytestmark = pytest.mark.promise("C03")
 

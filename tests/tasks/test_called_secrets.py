@@ -5,7 +5,7 @@ import logging
 import pytest
 from celery import Celery, chain, chord, group
 
-from outbox_core.tasks.steps.errors import decode_error, encode_error
+from outbox_core.tasks.values.errors import decode_error, encode_error
 from outbox_core.testing import OutboxTest
 from tests.harness.apps import installed
 

@@ -6,12 +6,12 @@ import pytest
 from celery import chord
 
 from outbox_core import ContentionError
-from outbox_core.admin import pausing
 from outbox_core.common.system import SystemClock
 from outbox_core.engine.mongo.errors import LOCK_TIMEOUT
 from outbox_core.engine.mongo.transactions import transacted
 from outbox_core.engine.store import revocations
-from outbox_core.stores.mongo.schema_changes import INSIST_S
+from outbox_core.schema.changes import INSIST_S
+from outbox_core.subscriptions import pausing
 from tests.cluster.failpoints import failing
 
 pytestmark = pytest.mark.promise("O18")

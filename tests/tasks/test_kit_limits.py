@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core import Limit, bot
 from outbox_core.local import LocalOutbox
-from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.local.memory.clock import MemoryClock
 from outbox_core.testing import OutboxTest
 
 pytestmark = pytest.mark.usefixtures("own_limits")

@@ -7,9 +7,9 @@ from celery import Celery, chord
 
 from outbox_core import Match, install
 from outbox_core.engine.limits.quotas import Quota
-from outbox_core.events.versions import declared_by
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 from outbox_core.settings import Settings
+from outbox_core.subscriptions.versions import declared_by
 from outbox_core.tasks.dependencies import dependencies
 from outbox_core.tasks.periodic.syncing import EntrySync
 from outbox_core.tasks.service import service_of

@@ -10,7 +10,7 @@ from celery.app.control import Control
 from celery.result import ResultSet
 
 from outbox_core import EffectNotFoundError
-from outbox_core.tasks.running import revoking
+from outbox_core.tasks.revoking import control as revoking
 from outbox_core.tasks.sending.notices import STORED_IDS
 from outbox_core.testing import OutboxTest
 from outbox_core.worker.celery import control

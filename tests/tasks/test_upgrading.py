@@ -6,8 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core.cli import outbox as commands
-from outbox_core.operations.doctor import Doctor
-from outbox_core.stores.mongo.schema import STEPS, background_steps
+from outbox_core.operations.health.doctor import Doctor
+from outbox_core.schema.steps import STEPS, background_steps
 from outbox_core.worker.upkeep.schema import after_step
 from tests.harness.upgrading import LATEST, forget_steps, open_transaction, without_steps
 from tests.waiting import wait_until

@@ -6,7 +6,7 @@ from celery import Celery, Task, shared_task
 from outbox_core import Batch, ConfigurationError, DurableTask, Limit, OutboxWarning, durable_task
 from outbox_core.engine.workflows.store.steps_mongo import StepWrites
 from outbox_core.errors import TransientError
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 from tests.harness.apps import installed
 from tests.harness.workers import report
 from tests.tasks.canvas.shop import OPERATOR

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.telemetry.context import LogThrottle
+from outbox_core.engine.telemetry.context import LogThrottle
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
 from outbox_core.telemetry.stored_meters import StoredMeters
 from tests.harness.base import ACME

@@ -18,14 +18,14 @@ import structlog
 from outbox_core import log_context
 from outbox_core.boards.api import Boards
 from outbox_core.engine.run.slice import run_slice
+from outbox_core.engine.telemetry.context import bound
 from outbox_core.events.append import append_events
-from outbox_core.events.bots import Bot
-from outbox_core.events.drain import drain_tenant
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.lifecycle.consumers import Start
-from outbox_core.lifecycle.observers import Observer
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.telemetry.context import bound
+from outbox_core.observers.consumers import Start
+from outbox_core.observers.observers import Observer
+from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.logs import apply_format, configure_structlog, formatter_of, set_up_logs
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
@@ -35,7 +35,7 @@ from tests.simulation.play import drain_whole
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.events.bots import Run
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.twin import TwinHarness
 
 pytestmark = pytest.mark.promise("O04")

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.engine.telemetry.meters import REST, Alarm, Count
 from outbox_core.errors import TransientError, UnreachableError
-from outbox_core.telemetry.meters import REST, Alarm, Count
 from outbox_core.telemetry.metrics import Overview, first_of
 from outbox_core.telemetry.stored_meters import MAX_ALARMS, MAX_LABELS, StoredMeters
 from tests.harness.surroundings import MovableClock
@@ -17,7 +17,7 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from outbox_core.telemetry.meters import Raised
+    from outbox_core.engine.telemetry.meters import Raised
 
 pytestmark = pytest.mark.promise("O04")
 

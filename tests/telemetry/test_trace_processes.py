@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from outbox_core.engine.telemetry.context import Spans
 from outbox_core.errors import ConfigurationError
 from outbox_core.outbox import Outbox
 from outbox_core.settings import load_settings
-from outbox_core.telemetry.context import Spans
 
 ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.long, pytest.mark.promise("O05")]

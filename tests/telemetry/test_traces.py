@@ -15,19 +15,19 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 from pymongo.write_concern import WriteConcern
 
-from outbox_core.admin.dead_letters import DeadFilter, Settling
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.boards.api import Boards
 from outbox_core.common.ids import join_key
+from outbox_core.engine.model.dead_letters import DeadFilter, Settling
 from outbox_core.engine.model.effect import CLOUDEVENTS
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.errors import DefinitiveError, RetryLater
 from outbox_core.events.append import append_events, append_in_session
-from outbox_core.events.bots import Bot
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.dead_letters import settle_dead_letters
 from outbox_core.operations.replay import RateLimiter
 from outbox_core.sources.cloudevents import read_json
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.otel import MAX_CARRIER_CHARS, MAX_LINKS, OtelSpans
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
     from opentelemetry.sdk.trace import ReadableSpan
 
-    from outbox_core.events.bots import Run
     from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 

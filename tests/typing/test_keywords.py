@@ -12,7 +12,7 @@ from outbox_core.events.append import new_event
 from outbox_core.events.keywords import AppendKeywords, MatchKeywords
 from outbox_core.tasks.keywords import Call, StepKeywords
 from outbox_core.tasks.sending import calls, misspelt
-from outbox_core.tasks.steps.options import StepOptions
+from outbox_core.workflows.options import StepOptions
 
 SET_BY_CELERY = {
     *("root_id", "parent_id", "group_id", "group_index", "chain", "chord", "reply_to", "origin", "retries"),

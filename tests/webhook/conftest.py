@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from outbox_core import Outbox
 from outbox_core.cli import outbox as commands
 from outbox_core.engine.model.flow import Flow
-from outbox_core.events.bots import Bot
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest
 from outbox_core.webhook import webhook
 from tests.tasks.conftest import app  # noqa: F401 - a fixture

@@ -6,10 +6,10 @@ from datetime import timedelta
 import pytest
 
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.events.endpoints import endpoint_key
-from outbox_core.events.launching import read_context
-from outbox_core.events.store import Backlog
-from outbox_core.stores.mongo.admin import MongoRestore
+from outbox_core.events.store.model import Backlog
+from outbox_core.operations.health.store.deployment import MongoRestore
+from outbox_core.subscriptions.endpoints import endpoint_key
+from outbox_core.subscriptions.launching import read_context
 from tests.engine.run.owed import owed
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, materialize, run_record, said, settle_claim

@@ -2,8 +2,8 @@
 
 import pytest
 
-from outbox_core.events.endpoints import endpoint_key
 from outbox_core.operations.deliveries import subscription_detail
+from outbox_core.subscriptions.endpoints import endpoint_key
 
 
 @pytest.mark.parametrize(

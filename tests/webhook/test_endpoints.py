@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 import pytest
 
-from outbox_core.events.endpoint_gate import SlowEndpoints
-from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.local.memory.clock import MemoryClock
+from outbox_core.subscriptions.endpoint_gate import SlowEndpoints
 
 pytestmark = pytest.mark.promise("E71")
 
@@ -154,7 +154,7 @@ def test_deliveries_keep_their_order_if_an_earlier_release_has_stored_some(kit, 
     endpoints.answers["shop"] = (500, {})
     for number in range(4):
         scope = "in-order" if number in by_earlier_release else "in-order#shop"
-        with patch("outbox_core.events.matching.key_scope", return_value=scope):
+        with patch("outbox_core.subscriptions.matching.key_scope", return_value=scope):
             publish(kit, [number])
         endpoints.answers.clear()
     kit.run_to_the_end()
@@ -229,7 +229,7 @@ def test_an_operators_pause_replaces_an_automatic_one(kit, endpoints, command):
 
 
 def test_an_automatic_pause_is_not_recognized_by_its_reason(kit, endpoints, command, monkeypatch):
-    monkeypatch.setattr("outbox_core.events.webhooks._GONE", "no longer exists")
+    monkeypatch.setattr("outbox_core.subscriptions.webhooks._GONE", "no longer exists")
     subscribe(kit, endpoints)
     endpoints.answers["broken"] = (410, {})
     publish(kit, [0])

@@ -14,8 +14,8 @@ from standardwebhooks import Webhook
 
 from outbox_core import ConfigurationError, DefinitiveError, InvalidInputError, RetryLater, handlers, install
 from outbox_core.errors import BotOverstayedError
-from outbox_core.events.bots import Bot
 from outbox_core.operations.deliveries import subscription_detail
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest
 from outbox_core.webhook import NotDeliveredError, webhook_sender
 from outbox_core.webhook.secrets import look_up

@@ -21,8 +21,8 @@ from outbox_core import Outbox
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.events.append import append_events, new_event
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.handlers import load_bots, registry
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.webhook import sending
 from outbox_core.webhook.sending import NotDeliveredError, Target, send
 from tests.harness.base import ACME

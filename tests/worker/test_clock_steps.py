@@ -12,11 +12,11 @@ from outbox_core.engine.limits.limiters import RESERVED_FOR, Offer, Permit, Perm
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.server_clock import Timed
 from outbox_core.errors import TransientError
-from outbox_core.events.bots import Bot
-from outbox_core.operations.clock_checks import clock_difference, future_times
-from outbox_core.operations.doctor import Doctor
-from outbox_core.stores.memory.clock import MemoryClock
-from outbox_core.stores.mongo.schema_lease import SchemaLease
+from outbox_core.local.memory.clock import MemoryClock
+from outbox_core.operations.health.clock import clock_difference, future_times
+from outbox_core.operations.health.doctor import Doctor
+from outbox_core.schema.lease import SchemaLease
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest
 from outbox_core.worker.upkeep import clock_steps
 from outbox_core.worker.upkeep.clock_steps import ClockSteps
@@ -132,7 +132,7 @@ def test_a_schedule_of_events_follows_the_same_rules(app, kit, cron, events):
 
 def test_a_worker_that_starts_completes_an_interrupted_correction(app, kit, note, runs, monkeypatch):
     monkeypatch.setattr(clock_steps, "_PAGE", 4)
-    monkeypatch.setattr("outbox_core.stores.mongo.future_times._SAMPLE", 2)
+    monkeypatch.setattr("outbox_core.operations.health.store.future_times._SAMPLE", 2)
     kit.advance(HOUR)
     for number in range(10):
         app.outbox.schedule_task(f"note-{number}", note.s(), every="1m")

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.events.drain import Step, drain_tenant
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.upkeep import ticks as drains_module
-from outbox_core.worker.upkeep import ticks as repair_module
-from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.operations.upkeep import ticks as drains_module
+from outbox_core.operations.upkeep import ticks as repair_module
+from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.subscriptions.drain import Step, drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import event, materialize, subscription
 from tests.harness.faults import with_calls
@@ -20,7 +20,7 @@ from tests.simulation.play import append, cursor_of, drain, drain_whole, rows_of
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.events.drain import DrainReport
+    from outbox_core.subscriptions.drain import DrainReport
     from tests.harness.base import Harness
 
 

@@ -1,1 +1,1 @@
-"""Django migrations. Add one for each new file in `stores/postgres/migrations/`."""
+"""Django migrations. Add one for each new file in `postgres/migrations/`."""

@@ -8,7 +8,7 @@ the second call. Instead of running it, A gives keys to all three calls, in the 
 the first call even if worker B has claimed it for the same purpose. Each tenant's calls are handled separately.
 
 A worker does the same for the older calls by name before it starts a call that has an ordering key already; see
-`tasks/running/order.py`.
+`running/order.py`.
 """
 
 from __future__ import annotations

@@ -535,7 +535,7 @@ class NewTask:
     named: Named | None = None
     """Set if its sender could not compute its task's keys; see `engine/keys/named.py`."""
     awaits_relay: bool = False
-    """Whether earlier calls with its keys may wait in PostgreSQL; see `tasks/running/order.py`."""
+    """Whether earlier calls with its keys may wait in PostgreSQL; see `running/order.py`."""
     key: OrderingKey | None = None
     """Its ordering key."""
     charges: Charges = ()

@@ -15,7 +15,7 @@ from outbox_core.engine.model.cancellation import Cancellation
 from outbox_core.engine.model.effect import Claim
 from outbox_core.engine.model.outcomes import RunPeriod
 from outbox_core.engine.model.work_kind import WorkKind
-from outbox_core.telemetry.context import bound
+from outbox_core.engine.telemetry.context import bound
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Effect, NewTask
     from outbox_core.engine.model.flow import RetryPolicy
     from outbox_core.engine.model.outcomes import Outcome, Settlement
+    from outbox_core.engine.telemetry.task_runs import Timing
     from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.steps import FailedSteps
-    from outbox_core.telemetry.task_runs import Timing
 
 
 @dataclass
@@ -92,7 +92,7 @@ class Job:
     gives_keys: bool = False
     """Whether the job computes the keys of a call instead of running it; see `engine/keys/named.py`."""
     gives_charges: bool = False
-    """Whether it computes the call's keys and costs under its limits instead; see `tasks/running/charging.py`."""
+    """Whether it computes the call's keys and costs under its limits instead; see `running/charging.py`."""
     is_unsubscribed: bool = False
     """Whether its call is revoked only because its subscription is disabled or removed."""
     has_rate: bool = False

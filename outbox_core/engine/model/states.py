@@ -4,7 +4,7 @@ An ordinary call follows MATERIALIZE to pending, CLAIM to claimed, and DONE to d
 expires, and RECLAIM makes it pending again.
 
 `engine/store/transitions_codec.py` derives the filter and update of every write from an edge. The diagram in
-stores/README.md is rendered from `EDGES`.
+schema/README.md is rendered from `EDGES`.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ EDGES = tuple(value for value in globals().values() if isinstance(value, Edge))
 
 
 def diagram() -> str:
-    """Return the Mermaid state diagram shown in stores/README.md."""
+    """Return the Mermaid state diagram shown in schema/README.md."""
     lines = ["stateDiagram-v2"]
     for edge in EDGES:
         for source in edge.sources or ("[*]",):

@@ -10,8 +10,8 @@ from outbox_core.engine.mongo.internals import before_async_writes
 from outbox_core.engine.run.batch_writes import note_batch_write
 from outbox_core.engine.run.replaying import refuse_replayed_write
 from outbox_core.engine.run.running import CheckedTransaction, current_transaction
+from outbox_core.engine.telemetry.context import log_context
 from outbox_core.errors import StrictModeError
-from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -8,7 +8,7 @@ That poll may be older than the revocation. B must therefore not return until it
 the workers' polls have seen the revocation.
 
 Celery's methods also revoke an id for which no call has been made yet. The sender of the later call applies such an
-early revocation, with `with_early_revocations` in `tasks/running/stopping.py`.
+early revocation, with `with_early_revocations` in `tasks/revoking/stopping.py`.
 """
 
 from __future__ import annotations

@@ -17,8 +17,8 @@ from outbox_core.engine.model.causes import RunningWork, current_work
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.outcomes import Failed, PassedOver, Postponed, RunRecord, bounded
 from outbox_core.engine.run.coroutines import time_limits
+from outbox_core.engine.telemetry.meters import Alarm, Target, TargetKind
 from outbox_core.errors import BotOverstayedError, DefinitiveError, RetryLater
-from outbox_core.telemetry.meters import Alarm, Target, TargetKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

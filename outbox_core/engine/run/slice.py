@@ -18,8 +18,8 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import holds_tenant
 from outbox_core.engine.run.jobs import accept_claim, run_effect
 from outbox_core.engine.settle.held import HeldJobs
+from outbox_core.engine.telemetry.context import bound
 from outbox_core.errors import WriteConflictError
-from outbox_core.telemetry.context import bound
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

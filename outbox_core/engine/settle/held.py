@@ -27,10 +27,10 @@ from outbox_core.engine.run.running import report_unknown
 from outbox_core.engine.settle.unwritten import Slowdown, outcome_write, slowdown
 from outbox_core.engine.settle.write_queue import Write, WriteQueue
 from outbox_core.engine.settle.writer import OutcomeWriter
+from outbox_core.engine.telemetry.meters import Count
+from outbox_core.engine.telemetry.task_runs import Timing
 from outbox_core.engine.workflows.ending import calls_after_outcome
 from outbox_core.errors import WriteConflictError
-from outbox_core.telemetry.meters import Count
-from outbox_core.telemetry.task_runs import Timing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence

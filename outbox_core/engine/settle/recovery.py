@@ -18,7 +18,7 @@ settings, a lease lasts 30 s and is renewed every 10 s. Suppose that worker A is
 A call cannot kill workers forever. Once it has used two attempts, it is a "suspect", of which a worker holds only one.
 After MAX_EFFECT_ATTEMPTS, which is 5 by default and unrelated to Celery's `max_retries`, the worker that claims it
 stores the outcome `Hung` instead of running it. Its `Kind` decides that: a task fails with Celery's `WorkerLostError`,
-so that its error handlers run (`tasks/running/attempt.py`), and `check_effect` in `run/jobs.py` stops a bot.
+so that its error handlers run (`running/attempt.py`), and `check_effect` in `run/jobs.py` stops a bot.
 
 The calls that A had claimed but not yet started also use an attempt, because their documents do not show the
 difference. The reclaim uses no attempt if A had been asked to stop (`HeldJobs.mark_shutdown`), if the call ran in a

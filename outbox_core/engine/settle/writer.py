@@ -27,13 +27,13 @@ from outbox_core.engine.settle.refusals import REFUSALS, cause_of, fail_refused
 from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
 from outbox_core.engine.store.protocols import Marked
 from outbox_core.engine.store.unblocking import unblock
+from outbox_core.engine.telemetry.context import bound
+from outbox_core.engine.telemetry.meters import Count
 from outbox_core.engine.workflows.chords import ChordState, ending_call, past_deadline, with_deferred_checks
 from outbox_core.engine.workflows.ending import follow_ons_of_revoked
 from outbox_core.engine.workflows.store.undos import Undoing
 from outbox_core.engine.workflows.store.unread import log_unread
 from outbox_core.errors import ClaimLostError, InvalidInputError, OutboxError, TransientError, UnstorableRowError
-from outbox_core.telemetry.context import bound
-from outbox_core.telemetry.meters import Count
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -15,23 +15,23 @@ from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.repeats import RECEIPTS_OF, LaunchName
 from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.backfill import restored_trace
 from outbox_core.events.model import Event, Undecodable
-from outbox_core.events.store import Cursor
+from outbox_core.events.store.model import Cursor
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.operations.audit.checks import EffectAuditor, LogAuditor, LogRange
 from outbox_core.operations.audit.receipts import lost_receipts
 from outbox_core.operations.audit.report import MAX_FINDINGS, AuditReport, Fault, Finding, Repair
 from outbox_core.operations.replay import with_retries
+from outbox_core.subscriptions.backfill import restored_trace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.admin.effects import CreatedEffect
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
+    from outbox_core.tasks.store.effects.model import CreatedEffect
 
     RepairCallback = Callable[[Sequence[Finding], datetime], Mapping[str, Repair]]
     AuditProgress = Callable[[str, int, int], object]

@@ -9,13 +9,16 @@ from datetime import timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SETTLED_BY_OPERATORS
 from outbox_core.common.ids import join_key, split_key
 from outbox_core.common.limits import DONE_TTL
+from outbox_core.engine.model.dead_letters import SETTLED_BY_OPERATORS
 from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, MACHINE_REASONS, PROJECTION, NewEffect, key_of
 from outbox_core.engine.model.outcomes import bounded
 from outbox_core.engine.model.repeats import LaunchName
-from outbox_core.events.matching import (
+from outbox_core.events.model import Event, Tombstone, Undecodable, missing_between
+from outbox_core.events.subscriptions import Subscription, name_of_set, receivers
+from outbox_core.operations.audit.report import UNPROVEN, Fault, Finding
+from outbox_core.subscriptions.matching import (
     CARD_GONE,
     MACHINE_CAUSED,
     MATCHING_SKIPS,
@@ -25,18 +28,15 @@ from outbox_core.events.matching import (
     SubscriptionIndex,
     effects_for_event,
 )
-from outbox_core.events.model import Event, Tombstone, Undecodable, missing_between
-from outbox_core.events.subscriptions import Subscription, name_of_set, receivers
-from outbox_core.operations.audit.report import UNPROVEN, Fault, Finding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.admin.effects import CreatedEffect
     from outbox_core.events.model import LogEntry
-    from outbox_core.events.store import JournalEntry
+    from outbox_core.events.store.model import JournalEntry
     from outbox_core.store import TenantStore
+    from outbox_core.tasks.store.effects.model import CreatedEffect
 
 
 _MARGIN = timedelta(hours=1)

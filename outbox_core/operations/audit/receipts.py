@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import AUDIT_CANCELLED
+from outbox_core.engine.model.dead_letters import AUDIT_CANCELLED
 from outbox_core.engine.model.effect import LAUNCH
 from outbox_core.engine.model.matches import call_key_of
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.events.moving import may_have_started, receipts_of, was_handed_over
-from outbox_core.events.past_matches import past_receivers
+from outbox_core.subscriptions.moving import may_have_started, receipts_of, was_handed_over
+from outbox_core.subscriptions.past_matches import past_receivers
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -46,7 +46,7 @@ class BackfillMethods(OperatorMethods):
 
         Raises SubscriptionNotFoundError or InvalidInputError before it changes anything.
         """
-        from outbox_core.admin.operator_request import operator_request
+        from outbox_core.engine.model.operator_request import operator_request
         from outbox_core.operations.backfill.running import Backfill
         from outbox_core.operations.backfill.selecting import event_range, require_subscription
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from outbox_core.events.past_matches import past_receivers
 from outbox_core.events.subscriptions import mismatch
+from outbox_core.subscriptions.past_matches import past_receivers
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.events.model import Event
-    from outbox_core.events.store import Declaration
+    from outbox_core.events.store.model import Declaration
     from outbox_core.store import TenantStore
 
 

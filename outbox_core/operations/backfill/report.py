@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SettleReport
+from outbox_core.engine.model.dead_letters import SettleReport
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -8,25 +8,25 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
-from outbox_core.admin.dead_letters import MAX_REPORTED_FAILURES
 from outbox_core.common.scanning import note_scanned
+from outbox_core.engine.model.dead_letters import MAX_REPORTED_FAILURES
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.errors import AccessDeniedError, OutboxError, TransientError
-from outbox_core.events.backfill import EventGiver
 from outbox_core.events.model import Event, Undecodable
-from outbox_core.events.search import EventFilter
 from outbox_core.operations.backfill.former import count_by_former_subscriber
 from outbox_core.operations.backfill.report import BackfillReport
 from outbox_core.operations.backfill.selecting import subscription_in
+from outbox_core.operations.events.store.model import EventFilter
 from outbox_core.operations.replay import with_retries
+from outbox_core.subscriptions.backfill import EventGiver
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.events.model import LogEntry
-    from outbox_core.events.store import Declaration, EventRange
+    from outbox_core.events.store.model import Declaration, EventRange
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store, TenantStore
 

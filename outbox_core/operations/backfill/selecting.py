@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import is_text
 from outbox_core.common.times import as_time
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
-from outbox_core.events.store import EventRange
+from outbox_core.events.store.model import EventRange
 from outbox_core.events.subscriptions import require_readable
 
 if TYPE_CHECKING:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.remains import MAX_LISTED, Remains
 from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.common.pages import pages_of
 from outbox_core.engine.model.outcomes import ENQUEUED
+from outbox_core.engine.model.remains import MAX_LISTED, Remains
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.results import ordinary_ids
@@ -17,7 +17,7 @@ from outbox_core.operations.erasing.work import TASKS_PER_WRITE, batch_sources
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from outbox_core.admin.dead_letters import SettleReport
+    from outbox_core.engine.model.dead_letters import SettleReport
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
     from outbox_core.store import Store

@@ -13,13 +13,13 @@ from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.admin.remains import MAX_LISTED
 from outbox_core.common.ids import is_built_in, is_event_id, task_key
 from outbox_core.common.payload import stored_ids
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import ACCUMULATE, PUBLISH, NewTask
 from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.remains import MAX_LISTED
 from outbox_core.engine.workflows.ending import FORGET_RESULTS, WRITE_RESULT
 from outbox_core.engine.workflows.places import root_key
 from outbox_core.engine.workflows.steps import plain_message

@@ -20,8 +20,8 @@ from outbox_core.tasks.headers import RESULTS_OF
 if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
-    from outbox_core.events.search import EventSearch
     from outbox_core.operations.erasing.leftovers import Leftovers
+    from outbox_core.operations.events.store.model import EventSearch
 
 _MAY_BE_UNSEARCHABLE = f"{LARGE}|{ENCODED}|{BASE64}|{RESULTS_OF}|argsrepr|{MAY_HAVE_SECRET}"
 _MAY_HAVE_SECRET = re.compile(MAY_HAVE_SECRET, re.IGNORECASE)

@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.ids import is_built_in, join_key
 from outbox_core.common.pages import pages_of
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.effect import ACCUMULATE
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.store.undo_data import uncalled_undos
@@ -23,7 +23,7 @@ from outbox_core.operations.tasks.lookup import by_tenant
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.erasing.postgres import PostgresAccess

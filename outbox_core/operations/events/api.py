@@ -34,9 +34,9 @@ class EventOperatorMethods(TaskOperatorMethods):
         `type` and `subject` must be equal to the event's. `since` and `until` are inclusive, and each is an aware time
         or an age such as "2h". `search` is words in the data or subject, as in `find_tasks`. Raises InvalidInputError.
         """
-        from outbox_core.events.search import EventFilter
         from outbox_core.operations.events.query import EventQuery
         from outbox_core.operations.events.reading import EventReader
+        from outbox_core.operations.events.store.model import EventFilter
         from outbox_core.operations.tasks.searching import ArgumentSearch
 
         for event_id in event_ids:

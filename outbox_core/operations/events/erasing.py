@@ -16,9 +16,9 @@ from collections import defaultdict
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.ids import effect_label, join_key, task_key
 from outbox_core.common.pages import pages_of
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.states import State
 from outbox_core.errors import OutboxError
 from outbox_core.events.staged_events import relay_tenant
@@ -37,13 +37,13 @@ from outbox_core.telemetry.stored_meters import FLUSH_S
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
-    from outbox_core.events.search import EventSearch
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.operations.erasing.postgres import PostgresAccess
+    from outbox_core.operations.events.store.model import EventSearch
     from outbox_core.operations.tasks.api import TaskOperatorMethods
     from outbox_core.store import TenantStore
 

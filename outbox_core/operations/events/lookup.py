@@ -9,10 +9,10 @@ from outbox_core.common.ids import require_event_id
 from outbox_core.engine.model.causes import MAX_DEPTH
 from outbox_core.errors import EventNotFoundError, InvalidInputError
 from outbox_core.events.model import Event
-from outbox_core.events.search import EventFilter, FoundEvent
 from outbox_core.operations.events.model import EventDetail
 from outbox_core.operations.events.reading import EventReader
 from outbox_core.operations.events.started import describe_events
+from outbox_core.operations.events.store.model import EventFilter, FoundEvent
 
 if TYPE_CHECKING:
     from outbox_core.store import Store

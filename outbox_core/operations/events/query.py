@@ -6,12 +6,11 @@ from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SettleReport
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.user_code import require_callbacks
+from outbox_core.engine.model.dead_letters import SettleReport
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.search import EventFilter, LogPosition
-from outbox_core.lifecycle.observers import forbid_in_observer
+from outbox_core.observers.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import dead_filter, require_limit
 from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.erasing.searching import CountingSearch
@@ -20,14 +19,15 @@ from outbox_core.operations.events.lookup import find_event
 from outbox_core.operations.events.model import EventPage
 from outbox_core.operations.events.reading import cursor_of, parse_cursor
 from outbox_core.operations.events.started import describe_events
+from outbox_core.operations.events.store.model import EventFilter, LogPosition
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from datetime import datetime
 
-    from outbox_core.events.search import FoundEvent
     from outbox_core.operations.events.model import StoredEvent
     from outbox_core.operations.events.reading import EventReader
+    from outbox_core.operations.events.store.model import FoundEvent
     from outbox_core.operations.tasks.api import TaskOperatorMethods
 
 SEARCH_S = 0.4

@@ -14,15 +14,15 @@ from outbox_core.common.scanning import note_scanned
 from outbox_core.engine.model.order import EPOCH, in_ms
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.numbering import number_events
-from outbox_core.events.search import FoundEvent, LogPosition, StagedPosition
 from outbox_core.events.staged_events import read_staged
-from outbox_core.events.store import Allocation
+from outbox_core.events.store.model import Allocation
+from outbox_core.operations.events.store.model import FoundEvent, LogPosition, StagedPosition
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.events.search import EventFilter, EventSearch
-    from outbox_core.events.store import StagedEvent
+    from outbox_core.events.store.model import StagedEvent
+    from outbox_core.operations.events.store.model import EventFilter, EventSearch
     from outbox_core.operations.tasks.searching import ArgumentSearch
 
 Position = StagedPosition | LogPosition

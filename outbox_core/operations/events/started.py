@@ -17,10 +17,10 @@ from outbox_core.engine.model.outcomes import ENQUEUED, REMATCHED
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
-from outbox_core.events.matching import MATCHING_SKIPS, POISON, effects_for_event
-from outbox_core.events.past_matches import past_subscriptions
 from outbox_core.operations.events.model import StartedWork, StoredEvent
 from outbox_core.operations.explain.model import skip_text
+from outbox_core.subscriptions.matching import MATCHING_SKIPS, POISON, effects_for_event
+from outbox_core.subscriptions.past_matches import past_subscriptions
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewEffect
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
-    from outbox_core.events.search import FoundEvent
-    from outbox_core.events.store import JournalEntry
+    from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
+    from outbox_core.operations.events.store.model import FoundEvent
     from outbox_core.store import Store
 
 UNMATCHED = "no subscription matched"

@@ -6,9 +6,9 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.effect import BOARD
-from outbox_core.events.notices import MAX_TYPES, with_nearest
-from outbox_core.events.search import EventFilter
 from outbox_core.operations.events.started import UNMATCHED, describe_events
+from outbox_core.operations.events.store.model import EventFilter
+from outbox_core.subscriptions.notices import MAX_TYPES, with_nearest
 
 if TYPE_CHECKING:
     from outbox_core.store import Store

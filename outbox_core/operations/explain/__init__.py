@@ -6,7 +6,8 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.admin.dead_letters import (
+from outbox_core.common.ids import is_event_id, split_key, task_key
+from outbox_core.engine.model.dead_letters import (
     AUDIT_CALLED_AGAIN,
     AUDIT_CANCELLED,
     AUDIT_DISCARDED,
@@ -18,7 +19,6 @@ from outbox_core.admin.dead_letters import (
     AUDIT_WAIT_ENDED,
     REPAIRED,
 )
-from outbox_core.common.ids import is_event_id, split_key, task_key
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.matches import call_key_of
 from outbox_core.engine.model.outcomes import ENQUEUED
@@ -26,8 +26,6 @@ from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import CardNotFoundError, EffectNotFoundError, InvalidInputError, SubscriptionNotFoundError
-from outbox_core.events.backfill_launches import launch_ids_of
-from outbox_core.events.matching import MATCHING_SKIPS
 from outbox_core.events.model import Event
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.event import explain_entries, explain_event, explain_number
@@ -56,6 +54,8 @@ from outbox_core.operations.explain.steps import (
 )
 from outbox_core.operations.explain.task import own_reasons, task_status
 from outbox_core.operations.listing import event_id_of
+from outbox_core.subscriptions.backfill_launches import launch_ids_of
+from outbox_core.subscriptions.matching import MATCHING_SKIPS
 from outbox_core.tasks.display import one_line
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.pauses.scopes import Pause
     from outbox_core.events.model import LogEntry
-    from outbox_core.events.store import JournalEntry
+    from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.explain.model import EffectSummary, RunSummary
     from outbox_core.store import AuditRecord, Store, TenantStore

@@ -13,7 +13,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.workers import default_queue, only_default_queue
 from outbox_core.engine.pauses.scopes import PauseKind, holds
 from outbox_core.errors import AccessDeniedError
-from outbox_core.events.store import Cursor
+from outbox_core.events.store.model import Cursor
 from outbox_core.operations.explain.history import moment
 from outbox_core.operations.limits.reading import declared_quotas, needed_quotas
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.pauses.scopes import Pause
     from outbox_core.events.model import LogEntry
-    from outbox_core.events.store import JournalEntry
+    from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.store import Store, TenantStore
 

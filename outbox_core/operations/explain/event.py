@@ -12,8 +12,6 @@ from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
 from outbox_core.errors import EventNotFoundError
-from outbox_core.events.backfill_launches import launch_ids_of
-from outbox_core.events.matching import MATCHING_SKIPS
 from outbox_core.events.model import Event, Undecodable, contiguous_length
 from outbox_core.events.subscriptions import Subscription, differences
 from outbox_core.operations.explain.history import called_task_text, describe_effect, describe_run, moment
@@ -31,13 +29,15 @@ from outbox_core.operations.explain.model import (
 )
 from outbox_core.operations.explain.obstacles import obstacles
 from outbox_core.operations.listing import effects_of, event_id_of, seqs_by_event_id
+from outbox_core.subscriptions.backfill_launches import launch_ids_of
+from outbox_core.subscriptions.matching import MATCHING_SKIPS
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import LogEntry
-    from outbox_core.events.store import JournalEntry
+    from outbox_core.events.store.model import JournalEntry
     from outbox_core.operations.explain.context import ExplainContext
     from outbox_core.operations.explain.model import EffectSummary
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.engine.limits.controls import OVERRIDABLE
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.wiring import Wiring
 

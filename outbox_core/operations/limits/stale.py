@@ -14,9 +14,9 @@ from outbox_core.operations.limits.targets import Part
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from outbox_core.admin.limit_store import LimitAdmin
     from outbox_core.engine.limits.controls import Override
     from outbox_core.engine.limits.quotas import Quota
+    from outbox_core.operations.limits.store.model import LimitAdmin
 
 _FIRST_PAGE = 100
 _LATER_PAGE = 10

@@ -6,9 +6,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from uuid import NAMESPACE_OID, uuid5
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.ids import Id, as_id, is_id, require_id
 from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.errors import ContentionError, InvalidInputError, ScheduleNotFoundError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.wiring import Wiring
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from datetime import datetime
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.schedules.reading import TaskSchedule
     from outbox_core.tasks.periodic.stored import StoredSchedule

@@ -7,13 +7,13 @@ from datetime import timedelta
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.admin.write_refusals import advice_on_workers
 from outbox_core.common.ids import TASKS, join_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError, OutboxError, ScheduleNotFoundError
+from outbox_core.operations.health.write_refusals import advice_on_workers
 from outbox_core.operations.tasks.model import message_arguments_text
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.periodic.occurrences import stored_call

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import MAX_REPORTED_FAILURES, SettleReport
+from outbox_core.engine.model.dead_letters import MAX_REPORTED_FAILURES, SettleReport
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.changes import run_now
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
@@ -18,7 +18,7 @@ from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store

@@ -16,9 +16,9 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 from uuid import NAMESPACE_OID, uuid5
 
-from outbox_core.admin.dead_letters import AUDIT_CALLED_AGAIN, SettleReport
 from outbox_core.common.ids import join_key, launch_key, task_key
 from outbox_core.common.limits import duration_text
+from outbox_core.engine.model.dead_letters import AUDIT_CALLED_AGAIN, SettleReport
 from outbox_core.engine.model.flow import BACKFILL_POSITIONS
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.matches import call_id_of, launch_id_of
@@ -32,7 +32,7 @@ from outbox_core.tasks.sending.again import copy_of_call, why_not_again
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime

@@ -6,10 +6,10 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SettleReport
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.effect import STORE_CALLS
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored_queues import is_queue_name
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SettleReport
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.events.transaction import retry_transaction
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Store

@@ -8,20 +8,20 @@ from functools import partial
 from typing import TYPE_CHECKING
 from uuid import NAMESPACE_OID, uuid5
 
-from outbox_core.admin.dead_letters import AUDIT_SIGNALLED, SettleReport
 from outbox_core.common.ids import Id, as_id, require_event_id
 from outbox_core.common.payload import require_json, to_json
+from outbox_core.engine.model.dead_letters import AUDIT_SIGNALLED, SettleReport
 from outbox_core.engine.workflows.steps import Signal, require_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.lookup import by_tenant
-from outbox_core.tasks.steps.delivering import send_signal
+from outbox_core.tasks.signals.delivering import send_signal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.admin.operator_request import OperatorRequest
+    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime

@@ -13,18 +13,18 @@ from outbox_core.common.checks import subjects_of
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.effect import PROJECTION
 from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.telemetry.meters import REST, Alarm
+from outbox_core.engine.telemetry.task_runs import MAX_SERIES, OF_BOTS, By, Histogram, Runs, Series, TaskMetrics
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.states import TaskState
-from outbox_core.telemetry.meters import REST, Alarm
 from outbox_core.telemetry.metrics import ACTIVITY_TTL
-from outbox_core.telemetry.task_runs import MAX_SERIES, OF_BOTS, By, Histogram, Runs, Series, TaskMetrics
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.engine.telemetry.task_runs import RecentRuns, TaskCount
     from outbox_core.telemetry.metrics import MetricsStore
-    from outbox_core.telemetry.task_runs import RecentRuns, TaskCount
 
 SUMMARY_BUDGET = 25_000
 EXPORT_BUDGET = 1_000_000

@@ -14,16 +14,16 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.common.ids import effect_label
 from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.hints import hint_queue
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.workflows.store.undos import Undoing, is_undo_due
 from outbox_core.errors import ContentionError, OutboxError, UnreachableError
 from outbox_core.events.transaction import open_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, consumed_queue
 from outbox_core.operations.tasks.lookup import by_tenant
-from outbox_core.tasks.undo.failed import cancel_failed
+from outbox_core.tasks.revoking.failed import cancel_failed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -10,11 +10,10 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SettleReport
-from outbox_core.admin.pausing import may_have_workers
 from outbox_core.common.tags import entries_trace, traced_entries
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.causes import UNDOING
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, DropReason
 from outbox_core.engine.model.stopped_loops import loop_key
@@ -26,6 +25,7 @@ from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
 from outbox_core.operations.tasks.reading import MILLISECOND, SEARCHED_ROWS
 from outbox_core.operations.tasks.untagged import await_relay
+from outbox_core.subscriptions.pausing import may_have_workers
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
 

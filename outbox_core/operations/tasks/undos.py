@@ -10,7 +10,6 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.workflow_reads import member_ids
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.outcomes import RAISED
@@ -18,6 +17,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.store.undos import is_undo_due
 from outbox_core.operations.explain.task import task_command
 from outbox_core.operations.tasks.model import NEVER, NOT_STORED
+from outbox_core.operations.tasks.store.workflows_protocol import member_ids
 from outbox_core.tasks.canvas.plans import listed
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.states import TaskState, task_state
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.admin.workflow_reads import WorkflowReads
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import StepEntry, UndoEntry
+    from outbox_core.operations.tasks.store.workflows_protocol import WorkflowReads
 
 UNDO_FIELDS = ("has_undo", "undone_by")
 """The fields that `shows_undos` needs, apart from a task's state."""

@@ -6,9 +6,9 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.ids import task_key
 from outbox_core.common.tags import traced_entries
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.effect import STORE_CALLS, TASK
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import SettleReport
 from outbox_core.common.tags import entries_trace, traced_entries
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.workers import current_workers
 from outbox_core.operations.erasing.postgres import PostgresAccess
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES

@@ -7,12 +7,12 @@ from dataclasses import dataclass, replace
 from heapq import nlargest
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.engine.telemetry.task_runs import MAX_SERIES
 from outbox_core.engine.workflows.versions import UNDECLARED
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.summary import EXPORT_BUDGET
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
-from outbox_core.telemetry.task_runs import MAX_SERIES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -59,8 +59,8 @@ from outbox_core.tasks.sending.uncommitted import require_committed
 from outbox_core.tasks.sending.watches import failure_of, watch_of
 from outbox_core.tasks.serialization import encode_call, encode_message, require_shallow, without_object_ids
 from outbox_core.tasks.shared_ids import TenantGuard
-from outbox_core.tasks.steps.errors import encode_error
 from outbox_core.tasks.task import calling_task, is_durable
+from outbox_core.tasks.values.errors import encode_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

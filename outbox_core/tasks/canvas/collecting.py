@@ -43,6 +43,7 @@ from outbox_core.tasks.results import bind_to_tenants, tenants_of_chosen_ids
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.given_ids import noting_new_ids
 from outbox_core.tasks.sending.joining import transaction_of
+from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.sending.postponed import limited_waits
 from outbox_core.tasks.sending.producer import bounded_producer, with_producer
 from outbox_core.tasks.sending.routing import expected_route
@@ -50,11 +51,10 @@ from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.tags import given_tags, keeping_own_tags
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.sql.rows import is_sql_transaction
-from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, send_once
-from outbox_core.tasks.steps.sent import restored_result
 from outbox_core.tasks.task import is_durable, remote_task
 from outbox_core.tasks.threads import check_thread_tenant
 from outbox_core.tasks.waits import NotTakenError
+from outbox_core.workflows.sent import restored_result
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

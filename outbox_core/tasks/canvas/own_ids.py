@@ -24,7 +24,7 @@ from outbox_core.tasks.canvas.signatures import chord_mark
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import wrap_replace
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.running.stopping import revoke_tasks
+from outbox_core.tasks.revoking.stopping import revoke_tasks
 from outbox_core.tasks.sending.postponed import own_queue
 from outbox_core.tasks.sending.routing import is_stored_call
 from outbox_core.tasks.sql.merged import COPY_RESULT, store_alias
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.store import Store
-    from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.claimed import ClaimedTask
 
 
 @cache

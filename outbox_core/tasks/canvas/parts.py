@@ -11,8 +11,8 @@ from outbox_core.engine.workflows.chords import task_ids
 from outbox_core.engine.workflows.ending import REVOKED_TOO_LATE
 from outbox_core.engine.workflows.finality import FINALITY, finality_of
 from outbox_core.errors import DefinitiveError
-from outbox_core.tasks.steps.errors import decode_error, decode_errors, encode_error
-from outbox_core.tasks.steps.values import decode_value
+from outbox_core.tasks.values.encoding import decode_value
+from outbox_core.tasks.values.errors import decode_error, decode_errors, encode_error
 
 if TYPE_CHECKING:
     from outbox_core.engine.workflows.chord_writes import Part, Shape

@@ -21,7 +21,7 @@ from outbox_core.tasks.serialization import decode_message, encode_message, seri
 
 if TYPE_CHECKING:
     from outbox_core.engine.workflows.chords import Chord
-    from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.claimed import ClaimedTask
     from outbox_core.tasks.task import DurableTask
 
 _MAX_KEPT = 5

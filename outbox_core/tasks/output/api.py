@@ -9,10 +9,10 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from outbox_core.base import OutboxBase
 from outbox_core.common.ids import Id, as_id, require_event_id, require_id
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.tasks.outbox_base import OutboxBase
 from outbox_core.tasks.output.model import OutputItem, OutputPage
 from outbox_core.tasks.output.polling import Batch, Cursor, read_batches, read_streams
 from outbox_core.tasks.output.sources import Sources, Wanted

@@ -7,14 +7,14 @@ from itertools import islice
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
+from outbox_core.engine.telemetry.meters import LASTING_FAILURE_S, Alarm
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.output.model import MAX_PAGE_ITEMS, MAX_STREAM_BYTES, End, Entry, Page, Position
 from outbox_core.tasks.output.streams import is_shared, stream_of
-from outbox_core.telemetry.meters import LASTING_FAILURE_S, Alarm
 
 if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Effect
-    from outbox_core.telemetry.meters import Meters
+    from outbox_core.engine.telemetry.meters import Meters
 
 _FULL_PAGE_BYTES = 64 * 1024
 

@@ -19,6 +19,7 @@ from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import assigned
+from outbox_core.engine.telemetry.meters import LASTING_FAILURE_S, Alarm
 from outbox_core.errors import AccessDeniedError, ConfigurationError, InvalidInputError, TransientError
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt
@@ -26,15 +27,14 @@ from outbox_core.tasks.output.buffers import Buffer
 from outbox_core.tasks.output.model import EMPTY, MAX_VALUE_BYTES, Entry
 from outbox_core.tasks.output.streams import stream_of, writer_of
 from outbox_core.tasks.threads import value_in_run
-from outbox_core.telemetry.meters import LASTING_FAILURE_S, Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
+    from outbox_core.tasks.claimed import ClaimedTask
     from outbox_core.tasks.output.flushing import Flusher
     from outbox_core.tasks.output.model import OutputStore
-    from outbox_core.tasks.running.claimed import ClaimedTask
-    from outbox_core.tasks.running.run_state import RunState
+    from outbox_core.tasks.run_state import RunState
 
 _stored_step: ContextVar[str] = ContextVar("outbox_output_step", default="")
 """The label of the running step. Unlike `current_step`, it is never a step of an eager call."""

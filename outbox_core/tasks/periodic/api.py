@@ -7,12 +7,12 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from outbox_core.base import OutboxBase
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.tasks.outbox_base import OutboxBase
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.threads import check_thread_tenant

@@ -17,12 +17,12 @@ from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.hints import hint_tasks
 from outbox_core.engine.model.states import State
+from outbox_core.engine.telemetry.meters import Alarm
 from outbox_core.errors import ContentionError, OutboxError, TransientError, UnreachableError, is_outage
 from outbox_core.events.transaction import open_transaction
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.periodic.occurrences import call_for, due_records, recorded, routed_call
 from outbox_core.tasks.periodic.stored import Outcome, StoredSchedule
-from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

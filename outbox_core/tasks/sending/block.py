@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.reused_ids import failing_last
+from outbox_core.common.sql_sessions import is_async_sql_session, unscoped
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.run.running import assigned, current_transaction
 from outbox_core.errors import DefinitiveError, OutboxError
@@ -26,13 +27,12 @@ from outbox_core.tasks.sending.unwritten import UnwrittenCalls, enclosing_blocks
 from outbox_core.tasks.sql.rows import (
     is_sql_transaction,
 )
-from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 
-    from outbox_core.base import OutboxBase
     from outbox_core.events.model import TenantEvent
+    from outbox_core.tasks.outbox_base import OutboxBase
 
     Work = NewTask | TenantEvent
     Write = Callable[[Sequence[Work], object], object]

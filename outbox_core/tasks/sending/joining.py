@@ -18,8 +18,8 @@ from outbox_core.tasks import framework
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from outbox_core.base import OutboxBase
     from outbox_core.store import Store
+    from outbox_core.tasks.outbox_base import OutboxBase
 
 
 def transaction_of(session: object, outbox: OutboxBase | None) -> object:

@@ -22,8 +22,8 @@ from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.engine.workflows.ending import STORE_RESULT
 from outbox_core.errors import InvalidInputError, OutboxError
+from outbox_core.running.builtins import register_builtins
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
-from outbox_core.tasks.builtins import register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.collecting import extend_canvas, relayed
 from outbox_core.tasks.canvas.own_ids import extend_replace
@@ -55,6 +55,7 @@ from outbox_core.tasks.sending.given_ids import with_given_id
 from outbox_core.tasks.sending.joining import is_in_transaction
 from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.notices import send_sent_event
+from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, recorded_tenant, send_once
 from outbox_core.tasks.sending.postponed import limited_waits, may_postpone, own_queue, store_postponed
 from outbox_core.tasks.sending.producer import BoundedProducer, bounded_producer, with_producer
 from outbox_core.tasks.sending.publishing import Publication
@@ -64,13 +65,12 @@ from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.tags import given_tags, with_sent_tags
 from outbox_core.tasks.sending.unique import check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.sending.watches import watch
-from outbox_core.tasks.steps.api import StepAttribute
-from outbox_core.tasks.steps.outside import Outgoing, is_made_by_task, recorded_tenant, send_once
-from outbox_core.tasks.steps.sent import restored_result
 from outbox_core.tasks.task import calling_task, context_task, is_durable, is_in_memory, outbox_of, remote_task
 from outbox_core.tasks.threads import check_thread_tenant
 from outbox_core.tasks.waits import NotTakenError
 from outbox_core.telemetry.logs import escape_logs
+from outbox_core.workflows.api import StepAttribute
+from outbox_core.workflows.sent import restored_result
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

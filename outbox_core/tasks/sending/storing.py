@@ -21,7 +21,7 @@ from outbox_core.errors import (
 )
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
 from outbox_core.tasks.current import current_step
-from outbox_core.tasks.running.stopping import end_own_revoked, with_early_revocations
+from outbox_core.tasks.revoking.stopping import end_own_revoked, with_early_revocations
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.staged_calls import confirm_results
 from outbox_core.tasks.sending.uncommitted import note_uncommitted

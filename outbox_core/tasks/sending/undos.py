@@ -16,7 +16,7 @@ from outbox_core.tasks.canvas.signatures import (
     refuse_held_limit,
     task_of,
 )
-from outbox_core.tasks.steps.values import encode_value
+from outbox_core.tasks.values.encoding import encode_value
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

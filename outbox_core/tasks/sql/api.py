@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.errors import ConfigurationError
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sending.joining import transaction_of
+from outbox_core.tasks.sending.outgoing import writing_once
 from outbox_core.tasks.sql.once import encode_result, require_session, use_for
-from outbox_core.tasks.steps.outside import writing_once
 
 if TYPE_CHECKING:
     from collections.abc import Callable

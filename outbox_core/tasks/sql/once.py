@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import require_json, to_json
+from outbox_core.common.sql_sessions import is_async_sql_session, unscoped
 from outbox_core.engine.model.batches import BatchCall
 from outbox_core.engine.model.causes import current_work
 from outbox_core.engine.model.repeats import RECEIPTS_OF
@@ -23,9 +24,8 @@ from outbox_core.tasks.current import current_attempt, current_inline_call, curr
 from outbox_core.tasks.sql.fingerprints import Fingerprint
 from outbox_core.tasks.sql.receipts import GRACE, HASH_BITS, Receipt
 from outbox_core.tasks.sql.rows import is_sql_session
-from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 from outbox_core.tasks.sql.uses import Use, uses_of
-from outbox_core.tasks.steps.arguments import hash_arguments
+from outbox_core.tasks.values.hashing import hash_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

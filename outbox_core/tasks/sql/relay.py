@@ -38,17 +38,17 @@ from outbox_core.errors import (
 )
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
+from outbox_core.tasks.revoking.failed import revoke_failed
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.same_arguments import arguments_digest, has_other_schema
 from outbox_core.tasks.sending.storing import enqueue_tasks, is_current
 from outbox_core.tasks.sending.uncommitted import MadeCall, recent_calls
+from outbox_core.tasks.signals.delivering import send_signal
+from outbox_core.tasks.signals.entities import with_time_sent
 from outbox_core.tasks.sql.holding import Hold, LockLostError
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.sql.skipped import RowKeys, SkippedRows, keys_of
-from outbox_core.tasks.steps.delivering import send_signal
-from outbox_core.tasks.steps.entities import with_time_sent
-from outbox_core.tasks.undo.failed import revoke_failed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -25,8 +25,8 @@ from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.steps import Signal, plain_message, require_name
 from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantError
 from outbox_core.events.model import TenantEvent
+from outbox_core.events.rows import decode_event, event_fields
 from outbox_core.tasks.framework import AfterCommit
-from outbox_core.tasks.sql.event_rows import decode_event, event_fields
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

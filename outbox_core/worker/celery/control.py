@@ -21,8 +21,8 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
 from outbox_core.operations.tasks.lookup import rows_by_id
-from outbox_core.tasks.running.owners import Target, find_owners, is_generated, shared_id_text
-from outbox_core.tasks.running.stopping import revoke_targets, valid_task_ids
+from outbox_core.tasks.revoking.owners import Target, find_owners, is_generated, shared_id_text
+from outbox_core.tasks.revoking.stopping import revoke_targets, valid_task_ids
 from outbox_core.tasks.sending.notices import STORED, STORED_IDS
 from outbox_core.tasks.task import is_durable
 from outbox_core.worker.celery.internals.consumer import wrap_command

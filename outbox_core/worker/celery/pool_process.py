@@ -23,9 +23,9 @@ from outbox_core.engine.mongo.shared_writes import send_to_main
 from outbox_core.engine.run.jobs import run_effect
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import ConfigurationError, OutboxError, TransientError
-from outbox_core.events.drain import drain_group
-from outbox_core.tasks.running.handler import Exchange, current_exchange
-from outbox_core.tasks.running.logs import is_prefork_process
+from outbox_core.running.handler import Exchange, current_exchange
+from outbox_core.running.logs import is_prefork_process
+from outbox_core.subscriptions.drain import drain_group
 from outbox_core.tasks.sending.received import Received, store_received
 from outbox_core.worker.celery.runs import pool_processes, runs
 from outbox_core.worker.celery.step_writes import step_writes
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from types import FrameType
 
     from outbox_core.engine.model.job import Job, Result
+    from outbox_core.operations.upkeep.api import WorkerMethods
     from outbox_core.outbox import Outbox
-    from outbox_core.worker.api import WorkerMethods
 
 
 _CONFIRM = getattr(signal, "SIGURG", None)

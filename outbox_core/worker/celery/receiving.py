@@ -19,10 +19,10 @@ from outbox_core.engine.model.job import Job, Result
 from outbox_core.engine.model.outcomes import Crashed, Dropped, DropReason
 from outbox_core.engine.run.running import acting_for, failure_from_exception
 from outbox_core.errors import BotOverstayedError
-from outbox_core.events.launching import EventJob, bot_of
-from outbox_core.tasks.running.attempt import Attempt, time_limits
-from outbox_core.tasks.running.claimed import ClaimedTask, handler_of
-from outbox_core.tasks.running.handler import unreadable
+from outbox_core.running.attempt import Attempt, time_limits
+from outbox_core.running.handler import unreadable
+from outbox_core.subscriptions.launching import EventJob, bot_of
+from outbox_core.tasks.claimed import ClaimedTask, handler_of
 from outbox_core.worker.celery.batch_request import BatchRequest, call_id
 from outbox_core.worker.celery.beat_calls import check_beat_call, is_from_beat
 from outbox_core.worker.celery.request import CallRequest, EffectRequest, KeysRequest, request_class
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.run.pool import PoolCall
     from outbox_core.outbox import Outbox
-    from outbox_core.tasks.running.app_tasks import AppTasks
-    from outbox_core.tasks.running.handler import Handler
+    from outbox_core.running.app_tasks import AppTasks
+    from outbox_core.running.handler import Handler
     from outbox_core.worker.celery.host import RequestHost
 
 _logger = logging.getLogger("celery.worker.strategy")

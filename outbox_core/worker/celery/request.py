@@ -34,7 +34,7 @@ from outbox_core.engine.model.states import DONE, DROP, SUSPEND, State
 from outbox_core.tasks.display import EMBEDDED
 from outbox_core.tasks.reprs import arguments_repr, exception_repr
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.running.cancelled import reason_for_stop
+from outbox_core.tasks.revoking.reporting import reason_for_stop
 from outbox_core.tasks.serialization import without_object_ids
 from outbox_core.worker.celery.internals.pool import RequestHooks, accepting_process, set_time_limits
 from outbox_core.worker.celery.pool_process import Reply, run_call, run_job

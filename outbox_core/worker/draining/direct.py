@@ -14,9 +14,9 @@ from outbox_core.engine.model.work_kind import WorkKind
 from outbox_core.engine.run.jobs import new_job
 from outbox_core.engine.settle.starting import startable_calls
 from outbox_core.engine.store.effects_codec import claimed_task_document, decode_effect, effect_document
-from outbox_core.events.launching import ExecutionContext
 from outbox_core.events.model import Event
-from outbox_core.events.subscribers import Launched, launch_in_drain
+from outbox_core.subscriptions.launching import ExecutionContext
+from outbox_core.subscriptions.subscribers import Launched, launch_in_drain
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

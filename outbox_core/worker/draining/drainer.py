@@ -18,10 +18,10 @@ from outbox_core.engine.run.loop import IDLE, POLL_S, Loop
 from outbox_core.engine.run.pool import PoolCall
 from outbox_core.engine.store.announcing import Inserted, Watched
 from outbox_core.engine.store.polling import SAMPLE
-from outbox_core.events.declaring import SubscriptionSync
-from outbox_core.events.drain import Step, drain_group
 from outbox_core.operations.handover import Handovers
-from outbox_core.worker.upkeep.ticks import hint_undrained
+from outbox_core.operations.upkeep.ticks import hint_undrained
+from outbox_core.subscriptions.declaring import SubscriptionSync
+from outbox_core.subscriptions.drain import Step, drain_group
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

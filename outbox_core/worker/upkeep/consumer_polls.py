@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.run.pool import Pool
-    from outbox_core.worker.api import WorkerMethods
+    from outbox_core.operations.upkeep.api import WorkerMethods
 
 
 class ConsumerPolls:

@@ -19,7 +19,7 @@ from outbox_core.tasks.sql.relay import Relay
 if TYPE_CHECKING:
     from outbox_core.engine.dispatch.dispatcher import Dispatcher
     from outbox_core.engine.run.pool import Pool
-    from outbox_core.worker.api import WorkerMethods
+    from outbox_core.operations.upkeep.api import WorkerMethods
 
 _BLOCKED_S = 5.0
 _LOOK_S = 0.03

@@ -11,7 +11,7 @@ from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxErro
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.lifecycle.store import LifecycleDatabase
+    from outbox_core.observers.store.protocols import LifecycleDatabase
 
 _RETRY_S = 5.0
 _REBUILD_S = 60.0

@@ -7,22 +7,22 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.pausing import end_timed_pauses
 from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE
 from outbox_core.engine.mongo.client import compressed
 from outbox_core.engine.run.loop import POLL_S, Loop
 from outbox_core.errors import AccessDeniedError, OutboxError
-from outbox_core.tasks.running.stopping import end_lately_revoked
+from outbox_core.subscriptions.pausing import end_timed_pauses
+from outbox_core.tasks.revoking.stopping import end_lately_revoked
 from outbox_core.worker.upkeep.clock_steps import ClockSteps
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import timedelta
 
-    from outbox_core.admin.retention import Pass
     from outbox_core.engine.model.polled import Polled
     from outbox_core.engine.run.pool import Pool
-    from outbox_core.worker.api import WorkerMethods
+    from outbox_core.engine.run.pruning import Pass
+    from outbox_core.operations.upkeep.api import WorkerMethods
 
 
 _OVERDUE_SHARE = 0.4

@@ -2,7 +2,7 @@
 
 from datetime import timedelta
 
-from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.events.transaction import retry_transaction
 
 SECOND = timedelta(seconds=1)

@@ -9,13 +9,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from outbox_core.admin.operator_request import OperatorRequest
-from outbox_core.admin.pausing import pause_work, resume_work
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.dispatch.dispatcher import Dispatcher
 from outbox_core.engine.dispatch.peers import EVENTS
 from outbox_core.engine.model.effect import DueEffect, NewTask
 from outbox_core.engine.model.flow import NO_FLOW
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.outcomes import Delivered
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE, PauseKind, Scope
 from outbox_core.engine.run.jobs import run_effect
@@ -25,8 +24,9 @@ from outbox_core.engine.store.announcing import Inserted, Watched
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.engine.store.finding import WorkFinder
 from outbox_core.errors import TransientError
-from outbox_core.events.drain import drain_group, drain_tenant
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.drain import drain_group, drain_tenant
+from outbox_core.subscriptions.pausing import pause_work, resume_work
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.worker.attaching import Features
 from tests.engine.dispatch.helpers import SECOND
 from tests.harness.examples import subscription

@@ -7,7 +7,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.dispatch.claim_size import ClaimSize
 from outbox_core.engine.dispatch.claimer import Claimer
@@ -18,6 +17,7 @@ from outbox_core.engine.dispatch.standby import Standby
 from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.model.effect import DueEffect, NewTask
 from outbox_core.engine.model.flow import NO_FLOW
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.outcomes import Delivered
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.jobs import run_effect

@@ -15,7 +15,7 @@ from pymongo.monitoring import CommandListener
 
 from outbox_core import ContentionError
 from outbox_core.engine.keys.store.staged_codec import decode_staged_call
-from outbox_core.events.drain import Step, drain_batch
+from outbox_core.subscriptions.drain import Step, drain_batch
 from outbox_core.tasks.sending.staged_calls import relay_staged
 from tests.engine.keys.site import Site
 from tests.events.publishing import log_of
@@ -482,7 +482,7 @@ def test_a_drain_does_not_wait_for_the_number_of_an_open_append(app, begin, mong
         tenant = app.outbox.tenant("default")
         drain_batch(tenant, app.outbox.runtime)
         mongo_harness.advance(2 * app.outbox.runtime.limits.gap_grace)
-        with mock.patch("outbox_core.stores.mongo.events.insert_all") as waiting_insert:
+        with mock.patch("outbox_core.events.store.log.insert_all") as waiting_insert:
             assert drain_batch(tenant, app.outbox.runtime).step is Step.WAITING
         waiting_insert.assert_not_called()
         session.abort_transaction()

@@ -7,8 +7,8 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.model.outcomes import Delivered, settlement
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.events.bots import Bot
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.subscriptions.bots import Bot
 
 
 def by_key(limit):

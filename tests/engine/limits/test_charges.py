@@ -13,7 +13,7 @@ from outbox_core import Batch, ConfigurationError, InvalidInputError, Limit, Mat
 from outbox_core.engine.limits.charges import read_charges
 from outbox_core.engine.model.flow import Flow
 from outbox_core.errors import OutboxWarning
-from outbox_core.tasks.running.charging import completed_charges
+from outbox_core.running.charging import completed_charges
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.limits import charges_of
 from outbox_core.tasks.sending.received import Received, store_received

@@ -10,7 +10,7 @@ from outbox_core import Batch, ConfigurationError, DurableTask, InvalidInputErro
 from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
 from outbox_core.engine.model.flow import Flow
 from outbox_core.errors import TransientError
-from outbox_core.events.bots import Bot
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest
 
 pytestmark = [pytest.mark.promise("F06", "F07"), pytest.mark.usefixtures("own_limits")]

@@ -7,9 +7,9 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import DefinitiveError
-from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
-from outbox_core.worker.upkeep.ticks import dispatch_slices
+from outbox_core.operations.upkeep.ticks import dispatch_slices
 from tests.engine.world import LIMITED, World, first_letter, use_limiter
 from tests.harness.faults import Death, Fault, FaultyStore, When
 from tests.stores.mongo.profiling import profiled

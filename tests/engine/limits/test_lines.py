@@ -7,11 +7,11 @@ from functools import partial
 import pytest
 
 from outbox_core import Limit
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.limits.charges import Charge, Key, charge_fields
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.claiming.refunds import note_freed
 from outbox_core.engine.limits.claiming.upkeep import sweep_limits
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import TransientError

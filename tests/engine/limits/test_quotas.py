@@ -11,7 +11,7 @@ from celery import chord, group
 from outbox_core import ConfigurationError, InvalidInputError, Limit, RetryLater
 from outbox_core.engine.model.flow import Flow
 from outbox_core.errors import OutboxWarning
-from outbox_core.events.bots import Bot
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest
 from tests.engine.limits.sharing import START, Api, call
 

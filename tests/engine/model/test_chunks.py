@@ -13,13 +13,13 @@ from outbox_core import InvalidInputError, RetryLater, install
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.chunks import Chunk
 from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.local.memory.store import MemoryStore
 from outbox_core.operations.masking import for_display
+from outbox_core.operations.upkeep.ticks import repair_undrained
 from outbox_core.settings import Settings
-from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.tasks.canvas import batches
 from outbox_core.tasks.canvas.batches import STORE_CALLS
 from outbox_core.tasks.sending import calls
-from outbox_core.worker.upkeep.ticks import repair_undrained
 from tests.engine.model.sizes import BIG, MIB
 from tests.engine.workflows.store.operating import change, state
 from tests.tasks.canvas.shop import OPERATOR
@@ -127,7 +127,7 @@ def test_a_very_wide_group_is_stored_in_batches(flows, monkeypatch):
 def test_a_chord_fails_if_a_batch_of_its_members_is_cancelled(timed, kit, monkeypatch):
     monkeypatch.setattr(batches, "BATCH", 3)
     outbox = timed.app.outbox
-    monkeypatch.setattr("outbox_core.tasks.builtins.held_calls", Mock(side_effect=RetryLater(timedelta(hours=1))))
+    monkeypatch.setattr("outbox_core.running.builtins.held_calls", Mock(side_effect=RetryLater(timedelta(hours=1))))
     result = (timed.value.si("first") | group(map(timed.value.si, range(4))) | timed.total.s()).delay()
     kit.run_for("1m")
     assert outbox.find_tasks(name=STORE_CALLS).change("cancel", **OPERATOR).settled == 1

@@ -7,21 +7,21 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.admin.pausing import pause_work, resume_work
 from outbox_core.boards.model import Card
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import TransientError
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.upkeep.ticks import dispatch_slices, repair_undrained
+from outbox_core.operations.upkeep.ticks import dispatch_slices, repair_undrained
+from outbox_core.subscriptions.pausing import pause_work, resume_work
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import materialize, said, subscription
 from tests.harness.faults import with_calls
 from tests.simulation.play import append, drain_whole, run_turn, run_whole
 
 if TYPE_CHECKING:
-    from outbox_core.events.bots import Run
     from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
 
 pytestmark = pytest.mark.promise("O09")

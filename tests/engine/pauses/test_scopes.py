@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.admin import pausing as release_paused
-from outbox_core.admin.pausing import pause_work, resume_work
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import ConsumerNotFoundError, InvalidInputError, SubscriptionNotFoundError
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.subscriptions import pausing as release_paused
+from outbox_core.subscriptions.pausing import pause_work, resume_work
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import said, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at, with_calls

@@ -3,7 +3,7 @@
 from typing import Any
 
 from outbox_core.common.ids import join_key
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME, Harness
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain_whole

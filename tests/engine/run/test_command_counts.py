@@ -15,11 +15,11 @@ from outbox_core.engine.run.jobs import accept_claim, run_effect
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.events.append import append_events, new_event
-from outbox_core.events.declaring import SubscriptionSync
-from outbox_core.events.drain import drain_group, drain_tenant
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.events.store.codec import new_cursor
 from outbox_core.settings import Settings
-from outbox_core.stores.codec.events import new_cursor
+from outbox_core.subscriptions.declaring import SubscriptionSync
+from outbox_core.subscriptions.drain import drain_group, drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain, drain_whole, run_whole
 

@@ -13,7 +13,7 @@ from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE
 from outbox_core.engine.store.revocations import Revocations
 from outbox_core.engine.workflows.steps import Signal
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.running.stopping import end_lately_revoked
+from outbox_core.tasks.revoking.stopping import end_lately_revoked
 from outbox_core.tasks.sending.after_commit import PendingRows
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal
 from tests.harness.workers import report

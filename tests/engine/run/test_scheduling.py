@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Fault, FaultyStore, When

@@ -23,10 +23,10 @@ from outbox_core.errors import (
     TransientError,
     UnclearCommitError,
 )
-from outbox_core.events.bots import Bot
-from outbox_core.events.drain import Step
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.upkeep.ticks import dispatch_slices
+from outbox_core.operations.upkeep.ticks import dispatch_slices
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.drain import Step
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.engine.run.owed import owed
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import append as append_raw
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from outbox_core.engine.model.effect import Claim
-    from outbox_core.events.bots import Run
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
 
 

@@ -14,8 +14,8 @@ from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.common.ids import join_key, projection_key
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import BotOverstayedError
-from outbox_core.events.bots import Bot
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import FaultyStore, transient_at
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.boards.projectors import Projection
-    from outbox_core.events.bots import Run
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
 
 

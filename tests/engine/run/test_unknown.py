@@ -11,15 +11,15 @@ import pytest
 
 from outbox_core.common.ids import join_key
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.telemetry.context import LogThrottle
+from outbox_core.engine.telemetry.context import LogThrottle
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.stored_meters import StoredMeters
 from tests.harness.base import ACME
 from tests.harness.examples import attributes, event, new_effect, subscription
 from tests.simulation.play import append, drain_whole, run_whole
 
 if TYPE_CHECKING:
-    from outbox_core.events.bots import Run
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 

@@ -14,8 +14,8 @@ from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.settle.settler import Settler
 from outbox_core.errors import TransientError
-from outbox_core.events.bots import Bot
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import subscription
 from tests.harness.faults import FaultyStore, When, transient_at

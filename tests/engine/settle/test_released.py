@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain_whole, rows_of
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
-    from outbox_core.events.bots import Run
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
 
 

@@ -8,7 +8,7 @@ import pytest
 from outbox_core.engine.model.work_kind import MAX_GROUP_BYTES, WorkKind
 from outbox_core.engine.settle.write_queue import Write, WriteQueue
 from outbox_core.errors import TooLargeForCacheError, TransientError, WriteConflictError
-from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.local.memory.clock import MemoryClock
 
 pytestmark = pytest.mark.promise("E59")
 

@@ -8,8 +8,8 @@ from outbox_core.engine.run.jobs import accept_claim
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.settle.recovery import Recovery
 from outbox_core.errors import TransientError
-from outbox_core.events.bots import Bot
-from outbox_core.events.subscribing import add_subscription
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import FaultyStore

@@ -11,7 +11,7 @@ import pytest
 from outbox_core.engine.model import states as lifecycle
 from outbox_core.errors import TransientError
 from outbox_core.events.model import Poison
-from outbox_core.events.store import JOURNAL_ITEMS, JournalEntry
+from outbox_core.events.store.model import JOURNAL_ITEMS, JournalEntry
 from tests.harness.examples import by_edge, claim, done, materialize, run_record, settle_claim
 
 if TYPE_CHECKING:

@@ -3,8 +3,8 @@
 from dataclasses import replace
 from functools import partial
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.operations.backfill.running import Backfill

@@ -6,19 +6,19 @@ from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from outbox_core.admin.retention import Pass, prune_events
 from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.engine.model.outcomes import Delivered
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.run.pruning import Pass, prune_events
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.workflows.ending import FORGET_RESULTS
 from outbox_core.engine.workflows.places import Place
-from outbox_core.events.drain import drain_tenant
 from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.erasing.tasks import TaskEraser
-from outbox_core.operations.erasure import TenantErasure
+from outbox_core.operations.erasing.tenant import TenantErasure
 from outbox_core.operations.tasks.again import Repeater
 from outbox_core.operations.tasks.data import DataChanger, Retention
+from outbox_core.subscriptions.drain import drain_tenant
 from tests.harness.examples import said
 from tests.simulation.crash.plays import Play, appended, rules
 from tests.simulation.crash.task_plays import DONE, _call, _chord, _ends_with, _stored, _tasks, step

@@ -11,10 +11,10 @@ from outbox_core.engine.model.causes import (
 )
 from outbox_core.engine.run.running import assigned
 from outbox_core.events.batch_caller import running_batch_of
-from outbox_core.events.search import EventFilter
 from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.events.erasing import EventEraser
 from outbox_core.operations.events.reading import EventReader
+from outbox_core.operations.events.store.model import EventFilter
 from tests.simulation.crash.data_plays import EFFECTS, MARKER, REQUEST, _audited_once, outbox_of, tasks_that_forget
 from tests.simulation.crash.plays import THING, Play, appended, nothing, rules, says, subscribe
 from tests.simulation.crash.task_plays import _call, step

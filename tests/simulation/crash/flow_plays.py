@@ -12,7 +12,7 @@ from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.events.schedules import Schedule
 from outbox_core.events.scheduling import fire_schedules
-from outbox_core.tasks.running.app_tasks import AppTasks
+from outbox_core.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.wiring import ProcessResources
 from tests.engine.world import first_letter, run_queues

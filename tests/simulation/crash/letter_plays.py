@@ -6,8 +6,8 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import Settling
 from outbox_core.common.ids import join_key
+from outbox_core.engine.model.dead_letters import Settling
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.dead_letters import DeadLetters, dead_filter
 from tests.oracle import Rest

@@ -6,13 +6,13 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.admin.retention import Pass
 from outbox_core.boards.model import CardChange
+from outbox_core.engine.run.pruning import Pass
 from outbox_core.errors import ConsumerRetiredError, DefinitiveError
-from outbox_core.lifecycle.consumers import LetterState, Start
-from outbox_core.lifecycle.observers import Observation, Observer, Reconciliation
-from outbox_core.lifecycle.states import MAX_ATTEMPTS
-from outbox_core.lifecycle.ticks import dispatch_polls, prune_audit, prune_lifecycle, wake_consumers
+from outbox_core.observers.consumers import LetterState, Start
+from outbox_core.observers.observers import Observation, Observer, Reconciliation
+from outbox_core.observers.states import MAX_ATTEMPTS
+from outbox_core.observers.ticks import dispatch_polls, prune_audit, prune_lifecycle, wake_consumers
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.ingest import ingest_delivery
 from tests.harness.examples import said

@@ -14,7 +14,7 @@ from outbox_core.engine.limits.charges import Key
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.claiming.upkeep import sweep_limits
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.tasks.running.app_tasks import AppTasks
+from outbox_core.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.wiring import ProcessResources
 from tests.engine.world import run_queues

@@ -6,8 +6,8 @@ from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.limits import SHORTEST_RETENTION
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.store.pages import is_page

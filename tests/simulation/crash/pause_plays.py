@@ -6,11 +6,11 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.pausing import pause_work, resume_work, sweep_lifted
 from outbox_core.engine.pauses.scopes import AUDIT_PAUSED, AUDIT_RESUMED, PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.events.drain import drain_tenant
-from outbox_core.worker.upkeep.ticks import repair_undrained
+from outbox_core.operations.upkeep.ticks import repair_undrained
+from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.pausing import pause_work, resume_work, sweep_lifted
 from tests.harness.examples import said
 from tests.simulation.crash.plays import THING, Play, logged, nothing, owed, rules, says
 

@@ -14,11 +14,11 @@ from unittest.mock import patch
 import pytest
 from pymongo.errors import PyMongoError
 
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Binding, Board, Card, CardChange
 from outbox_core.common.ids import join_key
 from outbox_core.engine.limits.claiming.admission import Admission
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.run import slice as slices
 from outbox_core.engine.run.jobs import accept_claim, run_effect
 from outbox_core.engine.run.slice import run_slice
@@ -32,14 +32,14 @@ from outbox_core.errors import (
     RetryLater,
 )
 from outbox_core.events.append import append_events, append_in_session
-from outbox_core.events.bots import Bot
-from outbox_core.events.drain import drain_group, drain_tenant
-from outbox_core.events.subscribing import add_subscription, enable_subscription
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.audit import repair_tenant
+from outbox_core.operations.upkeep.ticks import repair_undrained
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.ingest import ingest_delivery
-from outbox_core.worker.upkeep.ticks import repair_undrained
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.drain import drain_group, drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
 from tests.harness.examples import new_event, subscription
 from tests.harness.faults import Death
 from tests.harness.on_mongo import MongoHarness
@@ -50,10 +50,10 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from outbox_core.events.bots import Run
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.lifecycle.observers import Observer
+    from outbox_core.observers.observers import Observer
     from outbox_core.store import TenantStore
+    from outbox_core.subscriptions.bots import Run
     from tests.oracle import Watcher
     from tests.simulation.crash.scene import Actor, Scene
 

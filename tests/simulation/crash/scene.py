@@ -8,12 +8,12 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.events.bots import Bot
-from outbox_core.events.drain import drain_tenant
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.ticks import dispatch_polls, wake_consumers
+from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.ticks import dispatch_polls, wake_consumers
 from outbox_core.operations.audit import audit_tenant
-from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices
+from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.drain import drain_tenant
 from tests.harness.faults import FaultyStore
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.surroundings import KnownBots, KnownProjectors, RecordingHints

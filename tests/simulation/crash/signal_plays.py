@@ -4,7 +4,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from outbox_core import CallEndedError
-from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.run.running import assigned

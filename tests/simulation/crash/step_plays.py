@@ -12,22 +12,22 @@ from types import SimpleNamespace
 from celery import Celery, group
 
 from outbox_core import DurableTask, StepTimeoutError
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.boards.model import Card
 from outbox_core.common.limits import DEFAULT_EVENT_BYTES, DONE_TTL
 from outbox_core.engine.model.chunks import chunk_ids
 from outbox_core.engine.model.flow import NO_FLOW
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+from outbox_core.running.app_tasks import AppTasks
+from outbox_core.running.builtins import register_builtins
 from outbox_core.tasks.api import TaskMethods
-from outbox_core.tasks.builtins import register_builtins
-from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.send import extend_sending
+from outbox_core.tasks.signals.api import SignalMethods
 from outbox_core.tasks.sql.waiting_rows import WaitingRows
-from outbox_core.tasks.steps.signalling import SignalMethods
 from tests.simulation.crash.plays import CLAIM, Handlers, Play, shared_claims
 
 FLOW = "flow"

@@ -17,8 +17,8 @@ from outbox_core.engine.run.running import acting_for, assigned
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.workflows.chords import CHECK, END
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
+from outbox_core.running.app_tasks import AppTasks
 from outbox_core.tasks.current import Canvas, current_canvas
-from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.sending.storing import enqueue_tasks

@@ -3,8 +3,8 @@
 from datetime import timedelta
 from types import SimpleNamespace
 
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.limits import SHORTEST_RETENTION
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.store.undos import UNDO

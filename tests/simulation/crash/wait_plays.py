@@ -2,8 +2,8 @@
 
 from datetime import timedelta
 
-from outbox_core.admin.dead_letters import AUDIT_WAIT_ENDED
-from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.engine.model.dead_letters import AUDIT_WAIT_ENDED
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.operations.tasks.ending_waits import WaitEnder
 from tests.simulation.crash.step_plays import _SENT, _finishes, _note, _play, _row, _run, _stored, _task, _then

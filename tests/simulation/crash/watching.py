@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.lifecycle.consumers import PollReport
-    from outbox_core.lifecycle.events import LifecycleEvent
-    from outbox_core.lifecycle.observers import Observation, Observer, Reconciliation
+    from outbox_core.observers.consumers import PollReport
+    from outbox_core.observers.events import LifecycleEvent
+    from outbox_core.observers.observers import Observation, Observer, Reconciliation
     from outbox_core.store import TenantStore
     from tests.harness.base import Document
     from tests.harness.faults import FaultyStore

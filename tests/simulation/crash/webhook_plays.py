@@ -2,14 +2,14 @@
 
 from datetime import timedelta
 
-from outbox_core.admin.pausing import resume_work, sweep_lifted
 from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import RetryLater
-from outbox_core.events.bots import Bot
-from outbox_core.events.endpoints import EndpointGoneError
-from outbox_core.events.store import Backlog
-from outbox_core.events.subscribing import update_subscription
+from outbox_core.events.store.model import Backlog
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.endpoints import EndpointGoneError
+from outbox_core.subscriptions.pausing import resume_work, sweep_lifted
+from outbox_core.subscriptions.subscribing import update_subscription
 from tests.engine.world import first_letter, run_queues
 from tests.harness.examples import said
 from tests.simulation.crash.plays import THING, Play, logged, rules

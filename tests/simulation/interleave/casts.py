@@ -10,11 +10,11 @@ from outbox_core.boards.model import Card
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.append import append_events
-from outbox_core.events.bots import Bot
-from outbox_core.events.drain import Step, drain_group, drain_tenant
-from outbox_core.events.subscribing import add_subscription, enable_subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.worker.upkeep.ticks import repair_undrained
+from outbox_core.operations.upkeep.ticks import repair_undrained
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.drain import Step, drain_group, drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
 from tests.harness.faults import with_calls
@@ -26,10 +26,10 @@ from tests.simulation.play import append, drain_whole, run_turn
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.events.bots import Run
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import TenantStore
+    from outbox_core.subscriptions.bots import Run
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage
 

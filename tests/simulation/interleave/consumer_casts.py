@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
 from outbox_core.feature_runtime import LifecycleListeners
-from outbox_core.lifecycle.consumers import Poll, Start
-from outbox_core.lifecycle.observers import Observer
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.ticks import prune_lifecycle
+from outbox_core.observers.consumers import Poll, Start
+from outbox_core.observers.observers import Observer
+from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.ticks import prune_lifecycle
 from tests.harness.base import ACME
 from tests.harness.examples import said
 from tests.harness.lifecycle import tell_many
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.lifecycle.consumers import PollReport
-    from outbox_core.lifecycle.events import LifecycleEvent
-    from outbox_core.lifecycle.observers import Observation, Reconciliation
+    from outbox_core.observers.consumers import PollReport
+    from outbox_core.observers.events import LifecycleEvent
+    from outbox_core.observers.observers import Observation, Reconciliation
     from outbox_core.store import TenantStore
     from tests.harness.base import Document
     from tests.simulation.interleave.cast import Judge, Play

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from outbox_core.common import system
 from outbox_core.errors import TransientError
-from outbox_core.lifecycle import leases
+from outbox_core.observers import leases
 from tests.simulation.interleave import casts, consumer_casts, letter_casts
 from tests.simulation.interleave.cast import CASTS
 from tests.simulation.interleave.scheduler import Pruned, Scheduler

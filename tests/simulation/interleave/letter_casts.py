@@ -6,8 +6,8 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.admin.dead_letters import DeadFilter, Settling
-from outbox_core.admin.operator_request import OperatorRequest
+from outbox_core.engine.model.dead_letters import DeadFilter, Settling
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.dead_letters import settle_dead_letters

@@ -19,7 +19,7 @@ from tests.harness.faults import Death, When
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence
 
-    from outbox_core.stores.memory.clock import MemoryClock
+    from outbox_core.local.memory.clock import MemoryClock
 
 READS = frozenset(
     {

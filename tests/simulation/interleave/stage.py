@@ -12,9 +12,9 @@ from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.store.protocols import Settled
 from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
-from outbox_core.events.drain import drain_tenant
-from outbox_core.lifecycle.store import StreamPage
-from outbox_core.stores.memory.store import MemoryStore
+from outbox_core.local.memory.store import MemoryStore
+from outbox_core.observers.store.protocols import StreamPage
+from outbox_core.subscriptions.drain import drain_tenant
 from tests.harness.base import ACME
 from tests.harness.faults import FaultyStore, When
 from tests.harness.surroundings import CountingEntropy, KnownBots, RecordingHints, new_runtime
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import Claim, NewEffect
     from outbox_core.engine.model.outcomes import Settlement
-    from outbox_core.events.bots import Bot, Run
     from outbox_core.events.model import Event
     from outbox_core.feature_runtime import Runtime
+    from outbox_core.local.memory.clock import MemoryClock
     from outbox_core.store import Store, TenantStore
-    from outbox_core.stores.memory.clock import MemoryClock
+    from outbox_core.subscriptions.bots import Bot, Run
     from tests.harness.base import Document
     from tests.simulation.interleave.scheduler import Actor, Scheduler
 

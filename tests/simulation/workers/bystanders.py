@@ -4,7 +4,7 @@ import math
 from functools import partial
 
 from outbox_core.common.limits import Limits
-from outbox_core.stores.memory.driver import Database
+from outbox_core.local.memory.driver import Database
 from tests.chaos.bystanders.ending import end_and_judge
 from tests.chaos.bystanders.environment import Environment, Sizes
 from tests.chaos.bystanders.faults import Faults

@@ -10,8 +10,8 @@ import bson
 from pymongo import _csot
 from pymongo.errors import ExecutionTimeout, OperationFailure
 
-from outbox_core.stores.memory.collection import _Operation
-from outbox_core.stores.memory.database import MemoryDatabase, key_of
+from outbox_core.local.memory.collection import _Operation
+from outbox_core.local.memory.database import MemoryDatabase, key_of
 
 _TRANSACTION_TOO_LARGE_FOR_CACHE = 388
 _POLL_S = 0.02

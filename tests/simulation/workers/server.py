@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 from pymongo.errors import AutoReconnect, ExecutionTimeout, NetworkTimeout
 
-from outbox_core.stores.memory.collection import Collection, _sent
-from outbox_core.stores.memory.driver import Session
-from outbox_core.stores.memory.pipelines import Pipeline
+from outbox_core.local.memory.collection import Collection, _sent
+from outbox_core.local.memory.driver import Session
+from outbox_core.local.memory.pipelines import Pipeline
 from tests.simulation.workers.locks import Locks
 from tests.simulation.workers.sessions import callers_sessions_accepted
 from tests.simulation.workers.threads import Event

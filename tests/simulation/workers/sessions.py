@@ -6,8 +6,8 @@ from unittest.mock import patch
 from pymongo.client_session import TransactionOptions
 
 from outbox_core.engine.mongo import sessions
-from outbox_core.stores.memory import driver
-from outbox_core.stores.memory.sessions import NoSessions
+from outbox_core.local.memory import driver
+from outbox_core.local.memory.sessions import NoSessions
 
 
 class Session(driver.Session):

@@ -12,7 +12,7 @@ from kombu.utils.uuid import uuid as task_id
 
 from outbox_core.common.limits import Limits
 from outbox_core.local import choose_bots
-from outbox_core.stores.memory.store import MemoryStore
+from outbox_core.local.memory.store import MemoryStore
 from outbox_core.worker.celery.pool_process import outboxes
 from tests.oracle import Evidence, Execution, Rest, Rule, judge, task_checks
 from tests.oracle.flow_checks import peak_leases
@@ -23,7 +23,11 @@ from tests.simulation.workers.threads import Process, Scheduler
 from tests.simulation.workers.worker import POOL, SimulatedOutbox, Worker
 
 _READING_TIME = (
-    *(f"stores.mongo.{name}" for name in ("admin", "audit", "maintenance", "metrics", "storage")),
+    "engine.store.audit",
+    "engine.store.maintenance",
+    "operations.health.store.deployment",
+    "operations.health.store.storage",
+    "operations.metrics.store.metrics",
     "engine.mongo.abandoned",
     *(f"engine.limits.store.{name}_mongo" for name in ("limiters", "survey")),
 )

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
-from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.local.memory.clock import MemoryClock
 
 _TURN_S = 0.0001
 """The least time between two turns of a thread."""

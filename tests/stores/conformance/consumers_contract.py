@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, LeaseLostError
-from outbox_core.lifecycle.consumers import FailedAttempts, LetterState, Start, floor_of
+from outbox_core.observers.consumers import FailedAttempts, LetterState, Start, floor_of
 from tests.harness.examples import said
 from tests.harness.lifecycle import CURSORS, LEASE, begun, codes, lease, register, row, tell_many
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.lifecycle.consumers import Lease
+    from outbox_core.observers.consumers import Lease
     from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.errors import ConsumerRetiredError, DefinitiveError, LeaseLostError, LetterNotFoundError
-from outbox_core.lifecycle.consumers import LetterState
-from outbox_core.lifecycle.events import UnreadableEvent
-from outbox_core.lifecycle.store import letter_key
+from outbox_core.observers.consumers import LetterState
+from outbox_core.observers.events import UnreadableEvent
+from outbox_core.observers.store.protocols import letter_key
 from tests.harness.lifecycle import LETTERS, begun, codes, lease, parked, row, tell_many
 
 if TYPE_CHECKING:
-    from outbox_core.lifecycle.consumers import DeliveryLetter
+    from outbox_core.observers.consumers import DeliveryLetter
     from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.lifecycle.consumers import Start
+from outbox_core.observers.consumers import Start
 from tests.harness.examples import said
 from tests.harness.lifecycle import CURSORS, LEASE, begun, deletion, lease, register, row, tell, tell_many
 

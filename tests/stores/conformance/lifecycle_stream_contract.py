@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.errors import ContentionError, EventConflictError, InvalidInputError
-from outbox_core.lifecycle.events import CARD_RESTORED, LifecycleEvent, PriorStatus, UnreadableEvent
+from outbox_core.observers.events import CARD_RESTORED, LifecycleEvent, PriorStatus, UnreadableEvent
 from tests.harness.lifecycle import deletion, tell, tell_many
 
 if TYPE_CHECKING:
-    from outbox_core.lifecycle.store import StreamPage
+    from outbox_core.observers.store.protocols import StreamPage
     from tests.harness.base import Harness
 
 OUTBOX = "lifecycle_outbox"

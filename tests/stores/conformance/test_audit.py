@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.errors import ContentionError
-from outbox_core.lifecycle.events import CARD_DELETED, CARD_RESTORED
+from outbox_core.observers.events import CARD_DELETED, CARD_RESTORED
 from tests.harness.lifecycle import AUDIT, deletion
 
 if TYPE_CHECKING:
-    from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent
+    from outbox_core.observers.events import LifecycleChange, LifecycleEvent
     from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 

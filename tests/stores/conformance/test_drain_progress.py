@@ -11,10 +11,10 @@ import pytest
 
 from outbox_core.common.limits import MAX_EVENT_BATCH
 from outbox_core.events.model import Mark, Poison
-from outbox_core.events.store import JOURNAL_ITEMS, JournalEntry
+from outbox_core.events.store.model import JOURNAL_ITEMS, JournalEntry
 
 if TYPE_CHECKING:
-    from outbox_core.events.store import Cursor, DrainProgress
+    from outbox_core.events.store.model import Cursor, DrainProgress
     from tests.harness.base import Harness
 
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.admin.effects import MAX_SCANNED
 from outbox_core.engine.model import states as lifecycle
 from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.listing import list_effects
+from outbox_core.tasks.store.effects.model import MAX_SCANNED
 from tests.harness.examples import (
     append,
     by_edge,
@@ -29,7 +29,7 @@ from tests.harness.examples import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.admin.effects import EffectPage
+    from outbox_core.tasks.store.effects.model import EffectPage
     from tests.harness.base import Harness
 
 LEASE = timedelta(seconds=60)

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.admin.dead_letters import (
+from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.dead_letters import (
     AUDIT_DISCARDED,
     AUDIT_REMATCHED,
     AUDIT_REPLAYED,
@@ -18,11 +19,10 @@ from outbox_core.admin.dead_letters import (
     LetterPosition,
     order_of,
 )
-from outbox_core.admin.operator_request import OperatorRequest
-from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.outcomes import Settlement
+from outbox_core.engine.store import dead_pages
 from outbox_core.errors import ContentionError
-from outbox_core.stores.mongo import dead_pages
 from tests.harness.base import ACME
 from tests.harness.examples import claim, dead_event, materialize, settle_claim
 from tests.harness.lifecycle import LETTERS, parked, register

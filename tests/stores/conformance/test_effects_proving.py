@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.admin.dead_letters import REPAIRED
-from outbox_core.admin.effects import CreatedEffect
-from outbox_core.admin.operator_request import OperatorRequest
 from outbox_core.common.ids import join_key
+from outbox_core.engine.model.dead_letters import REPAIRED
+from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.errors import ContentionError
 from outbox_core.events.model import Event, Horizon, Tombstone, Undecodable
-from outbox_core.events.store import JOURNAL_ITEMS, JournalEntry
+from outbox_core.events.store.model import JOURNAL_ITEMS, JournalEntry
+from outbox_core.tasks.store.effects.model import CreatedEffect
 from tests.harness.base import ACME
 from tests.harness.examples import append, attributes, dead_event, event, materialize, new_effect, subscription
 

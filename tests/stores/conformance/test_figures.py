@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.telemetry.meters import REST, Raised, Target, TargetKind
 from outbox_core.events.model import Poison
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.telemetry.meters import REST, Raised, Target, TargetKind
+from outbox_core.operations.upkeep.ticks import dispatch_drains
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
-from outbox_core.worker.upkeep.ticks import dispatch_drains
 from tests.harness.examples import (
     append,
     by_edge,

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.admin.dead_letters import DeadFilter, LetterPosition
-from outbox_core.admin.operator_request import OperatorRequest, operator_request
 from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.common.checks import Checks
 from outbox_core.engine.keys.named import Named
 from outbox_core.engine.keys.staged import EVENTS_KEY, StagedKey
 from outbox_core.engine.model import states as lifecycle
+from outbox_core.engine.model.dead_letters import DeadFilter, LetterPosition
 from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.leases import Held
+from outbox_core.engine.model.operator_request import OperatorRequest, operator_request
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
@@ -43,12 +43,12 @@ from outbox_core.errors import (
     LetterNotFoundError,
     SubscriptionNotFoundError,
 )
-from outbox_core.events.endpoints import endpoint_key
 from outbox_core.events.model import Horizon
-from outbox_core.events.store import Backlog, EventRange, JournalEntry
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.lifecycle.consumers import ConsumerSnapshot
-from outbox_core.lifecycle.store import StreamPage
+from outbox_core.events.store.model import Backlog, EventRange, JournalEntry
+from outbox_core.observers.consumers import ConsumerSnapshot
+from outbox_core.observers.store.protocols import StreamPage
+from outbox_core.subscriptions.endpoints import endpoint_key
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.engine.world import use_limiter
 from tests.harness.examples import (
     append,

@@ -11,7 +11,7 @@ from outbox_core.engine.model import states as lifecycle
 from outbox_core.engine.pauses.scopes import AUDIT_PAUSED, AUDIT_RESUMED, NOT_RECORDED, PauseKind, Scope
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.subscriptions import Subscription
-from outbox_core.lifecycle.consumers import Start
+from outbox_core.observers.consumers import Start
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import by_edge, claim, ids_of, materialize, new_effect, said, settle_claim, subscription
 from tests.harness.lifecycle import register

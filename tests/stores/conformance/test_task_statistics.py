@@ -7,10 +7,10 @@ import pytest
 
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.store.effects_codec import task_document
+from outbox_core.engine.telemetry.task_runs import By, Histogram, Runs, Series
+from outbox_core.operations.metrics.store import task_counts
 from outbox_core.operations.tasks.summary import task_metrics, task_summary
-from outbox_core.stores.codec.task_runs import Period, activity_increments
-from outbox_core.stores.mongo import task_counts
-from outbox_core.telemetry.task_runs import By, Histogram, Runs, Series
+from outbox_core.telemetry.runs_codec import Period, activity_increments
 from tests.harness.examples import materialize
 
 MAIL = Series(By.NAME, "shop.mail")

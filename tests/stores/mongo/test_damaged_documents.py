@@ -16,10 +16,10 @@ from outbox_core.boards.api import Boards
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import InvariantError, TransientError
-from outbox_core.events.drain import drain_tenant
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.dead_letters import whole_letter
-from outbox_core.worker.upkeep.ticks import repair_undrained
+from outbox_core.operations.upkeep.ticks import repair_undrained
+from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import claim, materialize, subscription
 from tests.simulation.play import append, cursor_of, drain_whole
@@ -27,7 +27,7 @@ from tests.simulation.play import append, cursor_of, drain_whole
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.events.bots import Run
+    from outbox_core.subscriptions.bots import Run
     from tests.harness.on_mongo import MongoHarness
 
 LEASE = timedelta(seconds=60)

@@ -10,8 +10,8 @@ from bson.datetime_ms import DatetimeMS
 from bson.decimal128 import Decimal128
 from bson.raw_bson import RawBSONDocument
 
-from outbox_core.lifecycle.consumers import LetterState
-from outbox_core.lifecycle.events import LifecycleEvent, UnreadableEvent
+from outbox_core.observers.consumers import LetterState
+from outbox_core.observers.events import LifecycleEvent, UnreadableEvent
 from tests.harness.base import ACME
 from tests.harness.lifecycle import CURSORS, LEASE, LETTERS, begun, register, tell_many
 

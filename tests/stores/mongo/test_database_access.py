@@ -12,8 +12,8 @@ from outbox_core import Outbox, TransientError
 from outbox_core.cli import outbox as cli
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.append import append_events
-from outbox_core.events.bots import Bot
 from outbox_core.handlers import registry
+from outbox_core.subscriptions.bots import Bot
 from tests.harness.examples import materialize, new_event
 
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.admin.dead_letters import DeadFilter, LetterKind, LetterPosition
-from outbox_core.admin.operator_request import OperatorRequest
-from outbox_core.stores.mongo import dead_pages
+from outbox_core.engine.model.dead_letters import DeadFilter, LetterKind, LetterPosition
+from outbox_core.engine.model.operator_request import OperatorRequest
+from outbox_core.engine.store import dead_pages
 from tests.harness.base import ACME
 from tests.stores.mongo.profiling import examined, profiled
 

@@ -18,10 +18,10 @@ from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.events.append import append_events
-from outbox_core.events.bots import Bot
-from outbox_core.events.drain import Step, drain_tenant
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.drain import Step, drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import claim, ids_of, materialize, new_event, subscription
 from tests.harness.on_mongo import MongoHarness
@@ -33,9 +33,9 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.events.bots import Run
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.store import TenantStore
+    from outbox_core.subscriptions.bots import Run
 
 LEASE = timedelta(seconds=60)
 

@@ -12,7 +12,7 @@ import pytest
 from outbox_core.boards.model import Card
 from outbox_core.common.limits import Limits
 from outbox_core.errors import ContentionError, UnclearCommitError
-from outbox_core.lifecycle.consumers import LetterState, Start
+from outbox_core.observers.consumers import LetterState, Start
 from tests.harness.base import ACME
 from tests.harness.lifecycle import AUDIT, CURSORS, LEASE, LETTERS, begun, codes, lease, register, row, tell_many
 from tests.harness.on_mongo import MongoHarness
@@ -21,7 +21,7 @@ from tests.stores.mongo.profiling import profiled
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from outbox_core.lifecycle.store import ConsumerStore
+    from outbox_core.observers.store.protocols import ConsumerStore
     from outbox_core.store import TenantStore
 
 OUTBOX = "lifecycle_outbox"

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.admin.pausing import pause_work, resume_work, sweep_lifted
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.store.base import EffectCollections
-from outbox_core.events.drain import drain_tenant
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Subscription
-from outbox_core.lifecycle.consumers import Start
-from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.observers.consumers import Start
+from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.pausing import pause_work, resume_work, sweep_lifted
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import claim, materialize, new_effect, said, subscription
 from tests.harness.faults import Death
@@ -27,8 +27,8 @@ from tests.stores.mongo.profiling import examined, profiled
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from outbox_core.events.store.pauses import MongoPauses
     from outbox_core.store import TenantStore
-    from outbox_core.stores.mongo.pause_changes import MongoPauses
     from tests.harness.on_mongo import MongoHarness
 
 pytestmark = pytest.mark.promise("O09")
@@ -198,7 +198,7 @@ def test_a_subscription_that_is_made_while_its_bots_pause_is_written_is_paused_w
     mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch, *, looks_first: bool
 ) -> None:
     """The rule is stored after the pause's snapshot, and looks for pauses before, or after, that commits."""
-    from outbox_core.stores.mongo import pause_changes as module  # noqa: PLC0415 - the module is what is patched
+    from outbox_core.events.store import pauses as module  # noqa: PLC0415 - the module is what is patched
 
     store, other = mongo_harness.acme, mongo_harness.other_process().tenant(ACME)
     store.subscriptions.add(subscription("old"))

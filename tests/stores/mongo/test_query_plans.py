@@ -13,8 +13,8 @@ from outbox_core.engine.model.effect import NewTask, Reservation
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.store.transitions_codec import DUE, MALFORMED
 from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, ids_of, materialize, settle_claim, subscription
 from tests.simulation.play import append, drain, drain_whole, run_whole

@@ -17,16 +17,16 @@ from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.telemetry.meters import Raised
 from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.engine.workflows.chords import CHECK
-from outbox_core.events.store import JOURNAL_ITEMS
-from outbox_core.events.subscribing import add_subscription
-from outbox_core.stores.codec.tag_indexes import TAG_INDEXES
-from outbox_core.stores.mongo import schema
-from outbox_core.stores.mongo.schema import STEPS, apply_steps, pending_steps
+from outbox_core.events.store.model import JOURNAL_ITEMS
+from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.schema import steps as schema
+from outbox_core.schema.steps import STEPS, apply_steps, pending_steps
+from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.tasks.output.model import End, Page, Position
-from outbox_core.telemetry.meters import Raised
-from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.tasks.store.tag_indexes import TAG_INDEXES
 from tests.engine.world import use_limiter
 from tests.harness.examples import said, subscription
 from tests.harness.lifecycle import begun, tell_many

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 from bson.datetime_ms import DatetimeMS
 
-from outbox_core.worker.upkeep.ticks import dispatch_slices
+from outbox_core.operations.upkeep.ticks import dispatch_slices
 from tests.stores.mongo.profiling import profiled
 
 pytestmark = pytest.mark.promise("E16")

@@ -13,7 +13,7 @@ from outbox_core.common.limits import Limits
 from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.mongo.locks import can_update
 from outbox_core.engine.mongo.sessions import transaction_options
-from outbox_core.stores.mongo.store import MongoStore
+from outbox_core.engine.store.store import MongoStore
 from tests.harness.surroundings import CountingEntropy, MovableClock
 
 if TYPE_CHECKING:

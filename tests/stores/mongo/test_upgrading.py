@@ -17,10 +17,10 @@ from pymongo.errors import OperationFailure, PyMongoError
 from outbox_core import Outbox
 from outbox_core.common.limits import Limits
 from outbox_core.engine.mongo.client import connect
-from outbox_core.stores.mongo import schema_changes
-from outbox_core.stores.mongo.index_builds import read_indexes
-from outbox_core.stores.mongo.schema import STEPS, apply_steps, background_steps, complete_schema, pending_steps
-from outbox_core.stores.mongo.schema_lease import SchemaLease
+from outbox_core.schema import changes as schema_changes
+from outbox_core.schema.index_builds import read_indexes
+from outbox_core.schema.lease import SchemaLease
+from outbox_core.schema.steps import STEPS, apply_steps, background_steps, complete_schema, pending_steps
 from tests.harness.upgrading import (
     EFFECTS,
     LATEST,

@@ -20,14 +20,14 @@ from pymongo import MongoClient, common
 from outbox_core.boards.model import Card
 from outbox_core.common.limits import Limits
 from outbox_core.engine.run.slice import run_slice
+from outbox_core.engine.store.store import MongoStore
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events
-from outbox_core.events.bots import Bot
-from outbox_core.events.drain import drain_tenant
-from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.stores.mongo.store import MongoStore
-from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.subscribing import add_subscription
 from tests.cluster.failpoints import NETWORK_ERROR, Placed, failing, refused, write_concern_error
 from tests.cluster.proxy import Cut, Proxy, ProxyThread, Side
 from tests.cluster.striker import Sent, Striker, listened
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.dev import EmbeddedMongo
-    from outbox_core.events.bots import Run
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.subscriptions.bots import Run
 
 WHOLE = os.environ.get("OUTBOX_TEST_FAULTS") == "all"
 

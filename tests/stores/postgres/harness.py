@@ -8,9 +8,9 @@ import pytest
 from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
-from outbox_core.lifecycle.events import event_type
+from outbox_core.observers.events import event_type
+from outbox_core.observers.postgres.stream import APPEND, event_of
 from outbox_core.store import AuditRecord
-from outbox_core.stores.postgres.stream import APPEND, event_of
 from tests.harness.base import Harness
 from tests.harness.on_mongo import MovableClock
 

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from outbox_core import TransientError
-from outbox_core.stores.postgres import notifications
+from outbox_core.observers.postgres import notifications
 from tests.stores.postgres.deployment import Deployment, postgres_server
 from tests.stores.postgres.observing import LISTENERS, catch_up, consumer
 from tests.waiting import wait_until

@@ -9,8 +9,8 @@ from click.testing import CliRunner
 
 from outbox_core import ConfigurationError
 from outbox_core.cli import outbox as commands
-from outbox_core.stores.postgres.schema import MIGRATIONS
-from outbox_core.telemetry.meters import Alarm
+from outbox_core.engine.telemetry.meters import Alarm
+from outbox_core.postgres.schema import MIGRATIONS
 from tests.harness.lifecycle import parked
 from tests.tasks.deployment import free_ports
 

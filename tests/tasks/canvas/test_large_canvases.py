@@ -8,7 +8,7 @@ from celery import chain, chord, group
 
 from outbox_core import InvalidInputError
 from outbox_core.common.limits import Limits
-from outbox_core.stores.mongo.maintenance import MongoMaintenance
+from outbox_core.engine.store.maintenance import MongoMaintenance
 from outbox_core.tasks.canvas import batches, width
 from outbox_core.tasks.canvas.batches import STORE_CALLS
 from tests.engine.model.sizes import BIG

@@ -6,9 +6,9 @@ import pytest
 from celery import Task, chain, chord, group
 
 from outbox_core import EffectNotFoundError
-from outbox_core.stores.mongo.output import MongoOutputReads
 from outbox_core.tasks.output import api
 from outbox_core.tasks.output.polling import read_batches
+from outbox_core.tasks.output.store.pages import MongoOutputReads
 from tests.tasks.output.reading import OPERATOR, values
 from tests.waiting import wait_until
 

@@ -8,9 +8,9 @@ import pytest
 
 from outbox_core import AccessDeniedError, EffectNotFoundError, TransientError
 from outbox_core.engine.keys.unique import receipt_key
-from outbox_core.stores.mongo.output import MongoOutputReads
 from outbox_core.tasks.output import api
 from outbox_core.tasks.output.polling import read_batches
+from outbox_core.tasks.output.store.pages import MongoOutputReads
 from tests.tasks.output.reading import values
 from tests.waiting import wait_until
 

@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import EffectNotFoundError
-from outbox_core.stores.mongo.output import CHECK_GAP
-from outbox_core.worker.upkeep.ticks import repair_undrained
+from outbox_core.operations.upkeep.ticks import repair_undrained
+from outbox_core.tasks.output.store.pages import CHECK_GAP
 from tests.tasks.output.reading import OPERATOR, pages, values
 from tests.tasks.output.writing import claimed, write
 

@@ -8,9 +8,9 @@ from celery import Task, chain, group
 from pymongo import AsyncMongoClient, MongoClient, WriteConcern
 
 from outbox_core import InvalidInputError, ScheduleNotFoundError
-from outbox_core.operations.metrics import families
-from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
+from outbox_core.operations.metrics.prometheus import families
 from outbox_core.tasks.periodic.firing import Entries, Firing
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 
 pytestmark = pytest.mark.promise("T21")
 

@@ -11,7 +11,7 @@ from celery.schedules import crontab, schedule
 
 from outbox_core import install
 from outbox_core.engine.model.workers import WorkerReport
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 from outbox_core.tasks.periodic.firing import Firing
 from outbox_core.tasks.periodic.syncing import EntrySync
 from outbox_core.testing import OutboxTest

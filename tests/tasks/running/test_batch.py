@@ -18,7 +18,7 @@ from outbox_core import (
     RetryLater,
 )
 from outbox_core.engine.model.flow import Flow
-from outbox_core.events.bots import Bot
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest
 
 pytestmark = [pytest.mark.promise("T23"), pytest.mark.usefixtures("own_limits")]

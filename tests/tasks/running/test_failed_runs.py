@@ -10,7 +10,7 @@ import pytest
 
 from outbox_core.common.redaction import redact_text
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.tasks.running.logs import MAX_LINE_CHARS, MAX_LINES
+from outbox_core.running.logs import MAX_LINE_CHARS, MAX_LINES
 
 pytestmark = pytest.mark.promise("O12")
 WHY = ("--why", "test")

@@ -14,8 +14,8 @@ from celery.result import GroupResult
 
 from outbox_core import InvalidInputError, TransientError
 from outbox_core.engine.store.revocations import Revocations
-from outbox_core.tasks.running import revoking
-from outbox_core.tasks.running.stopping import end_lately_revoked
+from outbox_core.tasks.revoking import control as revoking
+from outbox_core.tasks.revoking.stopping import end_lately_revoked
 from outbox_core.testing import OutboxTest
 from outbox_core.worker.celery import control
 from tests.harness.apps import installed

@@ -16,8 +16,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from outbox_core import DurableTask, InvalidInputError, RetryLater
 from outbox_core.engine.run.event_loop import task_loop
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.events.bots import Bot
 from outbox_core.operations.listing import list_effects
+from outbox_core.subscriptions.bots import Bot
 from outbox_core.telemetry.otel import OtelSpans
 from outbox_core.testing import OutboxTest
 

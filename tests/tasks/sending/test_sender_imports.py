@@ -60,10 +60,11 @@ assert os.waitpid(pid, 0)[1] == 0
 """
 WITH_A_FAKE_DATETIME = """
 import datetime
-from outbox_core.stores.mongo.store import import_all_parts
+from outbox_core.engine.store.store import import_all_parts
 datetime.datetime = type("FakeDatetime", (datetime.datetime,), {})  # As freezegun does.
 import_all_parts()
-from outbox_core.engine.workflows.store import pages, steps_codec
+from outbox_core.engine.workflows.store import pages
+from outbox_core.engine.workflows.store import steps_codec
 from outbox_core.sources import github_payloads
 pages._adapter(), steps_codec._adapter()
 """
@@ -82,24 +83,24 @@ UNUSED = (
     "flower",
     "celery.app.control",
     "celery.worker.components",
-    "outbox_core.admin.dead_letters",
+    "outbox_core.engine.model.dead_letters",
     "outbox_core.boards.model",
     "outbox_core.cli",
     "outbox_core.common.libraries",
     "outbox_core.common.private_names",
     "outbox_core.engine.dispatch",
-    "outbox_core.events.drain",
+    "outbox_core.subscriptions.drain",
     "outbox_core.events.subscriptions",
-    "outbox_core.lifecycle.consumers",
+    "outbox_core.observers.consumers",
     "outbox_core.operations.explain",
     "outbox_core.operations.limits.reading",
     "outbox_core.sources",
-    "outbox_core.stores.codec.events",
-    "outbox_core.stores.mongo.effects",
-    "outbox_core.stores.mongo.schema",
-    "outbox_core.stores.postgres",
-    "outbox_core.tasks.running.attempt",
-    "outbox_core.tasks.running.handler",
+    "outbox_core.events.store.codec",
+    "outbox_core.tasks.store.effects",
+    "outbox_core.schema.steps",
+    "outbox_core.postgres",
+    "outbox_core.running.attempt",
+    "outbox_core.running.handler",
     "outbox_core.telemetry.metrics",
     "outbox_core.worker.celery.runs",
 )
@@ -108,7 +109,7 @@ UNUSED_UNTIL_A_CALL = (
     "bson",
     "outbox_core.engine.model.workers",
     "outbox_core.stores",
-    "outbox_core.telemetry.task_runs",
+    "outbox_core.engine.telemetry.task_runs",
 )
 
 
@@ -144,11 +145,11 @@ def test_many_threads_can_be_the_first_to_use_the_stores(variables, mongo_harnes
 
 
 def test_a_process_can_fork_while_another_thread_is_the_first_to_use_a_store(variables):
-    assert "outbox_core.stores.mongo.pause_changes" in modules_after(FORK_DURING_FIRST_USE, **variables)
+    assert "outbox_core.events.store.pauses" in modules_after(FORK_DURING_FIRST_USE, **variables)
 
 
 def test_the_stores_can_be_loaded_while_a_test_has_frozen_the_time():
-    assert "outbox_core.stores.codec.events" in modules_after(WITH_A_FAKE_DATETIME)
+    assert "outbox_core.events.store.codec" in modules_after(WITH_A_FAKE_DATETIME)
 
 
 @pytest.mark.parametrize("is_spawned", [False, True], ids=["forked", "spawned"])
@@ -163,5 +164,5 @@ def test_a_pool_process_has_loaded_the_whole_store_and_the_code_that_runs_work(d
     loaded = shop.app.send_task("modules").get(60)
     files = (path.relative_to(ROOT) for path in (ROOT / "outbox_core/stores/mongo").rglob("[a-z]*.py"))
     expected = {".".join(path.with_suffix("").parts) for path in files}
-    expected |= {"outbox_core.tasks.running.handler", "outbox_core.tasks.running.kind", "outbox_core.events.kind"}
+    expected |= {"outbox_core.running.handler", "outbox_core.running.kind", "outbox_core.subscriptions.kind"}
     assert expected - set(loaded) == set()

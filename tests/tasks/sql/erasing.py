@@ -8,9 +8,9 @@ from click.testing import CliRunner
 from outbox_core import Batch, Match
 from outbox_core.cli import outbox as commands
 from outbox_core.engine.run.running import acting_for
-from outbox_core.lifecycle.consumers import Start
+from outbox_core.engine.telemetry.meters import Alarm, Target, TargetKind
+from outbox_core.observers.consumers import Start
 from outbox_core.tasks.periodic.firing import Entries, Firing
-from outbox_core.telemetry.meters import Alarm, Target, TargetKind
 from tests.tasks.sql.personal_data import holding
 
 WHO = {"by": "ada", "why": "test"}

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from outbox_core import Outbox
 from outbox_core.cli import outbox as commands
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.health.doctor import Doctor
 from outbox_core.settings import Settings
 from tests.tasks.deployment import free_ports
 

@@ -5,10 +5,10 @@ import json
 import pytest
 from celery import Task, chord
 
-from outbox_core.admin.operator_request import operator_request
-from outbox_core.operations.erasure import TenantErasure
+from outbox_core.engine.model.operator_request import operator_request
+from outbox_core.engine.telemetry.meters import Alarm, Target, TargetKind
+from outbox_core.operations.erasing.tenant import TenantErasure
 from outbox_core.tasks.sql.relay import Relay
-from outbox_core.telemetry.meters import Alarm, Target, TargetKind
 from tests.tasks.sql.erasing import WHO, YES, Site
 
 pytestmark = pytest.mark.promise("T25")

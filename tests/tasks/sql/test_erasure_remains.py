@@ -8,7 +8,7 @@ from celery import Celery, Task, chord
 from pydantic import SecretStr
 
 from outbox_core import Batch, InvalidInputError, Outbox, TransientError, install
-from outbox_core.operations.erasure import TenantErasure
+from outbox_core.operations.erasing.tenant import TenantErasure
 from tests.harness.examples import said
 from tests.harness.workers import report as worker_report
 from tests.tasks.deployment import free_ports

@@ -9,8 +9,8 @@ import pytest
 
 from outbox_core import Outbox
 from outbox_core.common.ids import ALL_TENANTS
+from outbox_core.postgres.database import Queries
 from outbox_core.settings import Settings
-from outbox_core.stores.postgres.database import Queries
 
 pytestmark = pytest.mark.promise("T15")
 

@@ -7,11 +7,11 @@ import pytest
 from outbox_core import Match, OutboxWarning, RetryLater
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.events.backfill import give_events
-from outbox_core.events.moving import has_started
-from outbox_core.events.retiring import Handover
 from outbox_core.operations import handover as handing_over
 from outbox_core.operations.handover import Handovers
+from outbox_core.subscriptions.backfill import give_events
+from outbox_core.subscriptions.moving import has_started
+from outbox_core.subscriptions.retiring import Handover
 from outbox_core.testing import OutboxTest
 
 pytestmark = [pytest.mark.promise("E54", "E74"), pytest.mark.long]

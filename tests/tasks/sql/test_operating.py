@@ -11,9 +11,9 @@ import pytest
 
 from outbox_core import LifecycleConsumer, Start, TransientError
 from outbox_core.dev.servers import port_is_open
-from outbox_core.lifecycle.observers import Observer
-from outbox_core.stores.postgres.database import Database
-from outbox_core.stores.postgres.schema import CALLS_MIGRATIONS
+from outbox_core.observers.observers import Observer
+from outbox_core.postgres.database import Database
+from outbox_core.postgres.schema import CALLS_MIGRATIONS
 from tests.stores.postgres.deployment import GRANTS
 from tests.tasks.deployment import free_ports
 from tests.tasks.sql.site import site  # noqa: F401 - pytest uses it
@@ -157,7 +157,7 @@ def test_operators_see_the_backlog(site):
 
 
 def test_a_large_backlog_is_estimated(site, monkeypatch):
-    monkeypatch.setattr("outbox_core.stores.postgres.calls._COUNTED", 5)
+    monkeypatch.setattr("outbox_core.tasks.sql.store.calls._COUNTED", 5)
     site.add_rows(8)
     site.sql("DELETE FROM outbox.calls WHERE id IN (1, 4)")
     assert site.open(postgres_url=site.owner).relay_backlog().rows == 7

@@ -6,11 +6,11 @@ from unittest import mock
 import pytest
 
 from outbox_core import Match
-from outbox_core.admin.operator_request import operator_request
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.errors import DefinitiveError
-from outbox_core.operations.erasure import TenantErasure
-from outbox_core.stores.postgres.database import Queries
+from outbox_core.operations.erasing.tenant import TenantErasure
+from outbox_core.postgres.database import Queries
 from outbox_core.testing import OutboxTest
 
 pytestmark = pytest.mark.promise("T25")

@@ -9,7 +9,7 @@ from sqlalchemy import event, orm
 
 from outbox_core import install
 from outbox_core.errors import InvalidInputError
-from outbox_core.stores.postgres.callers import Caller
+from outbox_core.postgres.callers import Caller
 from tests.tasks.sql import async_sessions
 from tests.tasks.sql.once import connect, outcome
 

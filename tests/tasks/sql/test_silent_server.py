@@ -15,7 +15,7 @@ import pytest
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import Limits
 from outbox_core.errors import TransientError, UnclearCommitError, UnreachableError
-from outbox_core.stores.postgres.database import Database, Queries
+from outbox_core.postgres.database import Database, Queries
 
 pytestmark = pytest.mark.long
 

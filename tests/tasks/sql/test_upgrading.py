@@ -7,8 +7,8 @@ import psycopg
 import pytest
 
 from outbox_core import Outbox
+from outbox_core.postgres import schema
 from outbox_core.settings import Settings
-from outbox_core.stores.postgres import schema
 from tests.harness.upgrading import in_background
 from tests.waiting import wait_until
 

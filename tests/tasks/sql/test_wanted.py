@@ -5,7 +5,7 @@
 import pytest
 
 from outbox_core.errors import UnreachableError
-from outbox_core.stores.postgres.store import PostgresMetrics
+from outbox_core.observers.postgres.store import PostgresMetrics
 from tests.operations.gauges import values
 from tests.tasks.sql.site import site  # noqa: F401 - pytest uses it
 

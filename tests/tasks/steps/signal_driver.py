@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from outbox_core import AskRefusedError, CallEndedError, NoReplyYetError
 from outbox_core.errors import ContentionError, RunCancelledError
-from outbox_core.stores.memory.collection import Collection
+from outbox_core.local.memory.collection import Collection
 from tests.tasks.steps.driver import OPERATOR, KitDriver
 from tests.tasks.steps.signal_programs import NAMES, SENDERS
 from tests.tasks.steps.small_pages import pages_for

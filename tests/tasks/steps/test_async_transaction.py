@@ -16,7 +16,7 @@ from outbox_core.engine.mongo.transactions import MongoTransaction
 from outbox_core.engine.run.running import current_transaction
 from outbox_core.errors import UnclearCommitError
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.steps.writer import StepWriter
+from outbox_core.workflows.writer import StepWriter
 from tests.cluster.failpoints import failing, write_concern_error
 from tests.tasks.steps.async_transactions import on_mongo, only
 from tests.waiting import wait_until

@@ -222,7 +222,7 @@ def test_a_failed_check_and_a_removed_task_are_named(service, cli):
 
 
 def test_a_replay_that_does_not_end_is_stopped(service, cli, monkeypatch):
-    monkeypatch.setattr("outbox_core.tasks.running.replay.TIME_LIMIT", timedelta(seconds=0.2))
+    monkeypatch.setattr("outbox_core.running.replay.TIME_LIMIT", timedelta(seconds=0.2))
     service.release(lambda _: service.flows.app.AsyncResult("never").get(5, disable_sync_subtasks=False))
     assert reasons(cli) == ["code that took longer than 0.2 s"]
 

@@ -13,7 +13,7 @@ from celery import current_task
 from celery.exceptions import Ignore
 
 from outbox_core import OutboxWarning, install
-from outbox_core.tasks.steps.arguments import by_name, hash_arguments
+from outbox_core.tasks.values.hashing import by_name, hash_arguments
 from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T29")
@@ -357,7 +357,7 @@ def test_a_retried_run_is_not_replaced_before_its_finished_steps(service):
     ids=["too many steps", "nested step", "result that cannot be stored"],
 )
 def test_a_task_cannot_catch_the_refusal_of_a_step(timed, monkeypatch, refused, says):
-    monkeypatch.setattr("outbox_core.tasks.steps.table.MAX_STEPS", 3)
+    monkeypatch.setattr("outbox_core.workflows.table.MAX_STEPS", 3)
     service = Service(timed, autoretry_for=(Exception,))
 
     def code(step):

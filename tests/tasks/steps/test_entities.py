@@ -12,7 +12,7 @@ from outbox_core import InvalidInputError, NoReplyYetError, install
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.errors import ContentionError
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.tasks.steps import delivering, entities
+from outbox_core.tasks.signals import delivering, entities
 from tests.tasks.flows import Flows
 from tests.tasks.steps.releases import OPERATOR
 from tests.waiting import wait_until

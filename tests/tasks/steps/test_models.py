@@ -42,8 +42,8 @@ from pydantic import (
 
 from outbox_core import InvalidInputError, install
 from outbox_core.tasks.serialization import encode_message
-from outbox_core.tasks.steps.models import ResultType
-from outbox_core.tasks.steps.outcomes import decode_result
+from outbox_core.workflows.models import ResultType
+from outbox_core.workflows.outcomes import decode_result
 
 pytestmark = pytest.mark.promise("T31")
 

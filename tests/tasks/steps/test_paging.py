@@ -22,7 +22,8 @@ from outbox_core.engine.workflows import steps as step_rules
 from outbox_core.engine.workflows.steps import PageRange, StepKind, StoredStep
 from outbox_core.engine.workflows.store import pages as stored_pages
 from outbox_core.operations.tasks.data import Retention
-from outbox_core.tasks.steps import arguments, table, writer
+from outbox_core.tasks.values import hashing as arguments
+from outbox_core.workflows import table, writer
 from tests.tasks.steps.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T12")

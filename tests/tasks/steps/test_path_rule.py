@@ -709,7 +709,7 @@ async def in_one_branch(*functions):
 @pytest.mark.long
 @pytest.mark.parametrize("in_branches", [side_by_side, in_one_branch])
 def test_a_retry_does_not_repeat_a_renamed_step_of_a_branch(timed, kit, monkeypatch, in_branches):
-    monkeypatch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 0.5)
+    monkeypatch.setattr("outbox_core.workflows.branch_order._PATIENCE_S", 0.5)
     service = Service(timed, is_async=True)
 
     async def code(name, step):
@@ -726,7 +726,7 @@ def test_a_retry_does_not_repeat_a_renamed_step_of_a_branch(timed, kit, monkeypa
 
 @pytest.mark.long
 def test_branches_that_start_at_intervals_are_awaited_for_as_long_as_they_come(timed, monkeypatch):
-    monkeypatch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 1)
+    monkeypatch.setattr("outbox_core.workflows.branch_order._PATIENCE_S", 1)
     service = Service(timed, is_async=True)
 
     async def code(names, step):
@@ -743,7 +743,7 @@ def test_branches_that_start_at_intervals_are_awaited_for_as_long_as_they_come(t
 
 
 def test_a_failed_step_may_hold_the_semaphore_that_a_finished_one_needs(timed, kit, monkeypatch):
-    monkeypatch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 60)
+    monkeypatch.setattr("outbox_core.workflows.branch_order._PATIENCE_S", 60)
     service = Service(timed, is_async=True, allow="handled-step-retried")
 
     async def code(step):

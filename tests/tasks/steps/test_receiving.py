@@ -12,7 +12,7 @@ from outbox_core.engine.workflows.pages import PAGE_STEPS
 from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.store.steps_mongo import StepWrites
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.stores.mongo.results import MongoResults
+from outbox_core.tasks.store.results import MongoResults
 from tests.tasks.flows import Flows
 from tests.tasks.steps.releases import OPERATOR, Service
 from tests.tasks.steps.small_pages import pages_of_two_steps
@@ -151,7 +151,7 @@ def test_the_id_of_a_signal_for_wait_for_outlasts_the_receipts_of_a_page(kit_ser
 
 def test_wait_for_goes_past_the_limit_on_unread_signals(service, monkeypatch):
     for module in ("table", "delivering"):
-        monkeypatch.setattr(f"outbox_core.tasks.steps.{module}.MAX_SIGNALS", 3)
+        monkeypatch.setattr(f"outbox_core.workflows.{module}.MAX_SIGNALS", 3)
     service.start(lambda step: [step.wait_for("add") for _ in range(9)])
     send(service, range(3))
     assert [step.get("taken") for step in document(service)["steps"].values()] == [None] * 4
@@ -454,8 +454,8 @@ def test_a_step_stores_its_progress_as_it_runs_and_a_replay_does_not_set_it_back
     writes = []
     record = StepWrites.record_progress
     monkeypatch.setattr(StepWrites, "record_progress", lambda *args: writes.append(args[-1]) or record(*args))
-    monkeypatch.setattr("outbox_core.tasks.steps.progress._GAP_S", 60)
-    monkeypatch.setattr("outbox_core.tasks.steps.progress.real_monotonic", lambda: 0)
+    monkeypatch.setattr("outbox_core.workflows.progress._GAP_S", 60)
+    monkeypatch.setattr("outbox_core.workflows.progress.real_monotonic", lambda: 0)
 
     def load(step):
         step.set_progress(1)

@@ -8,7 +8,7 @@ from celery import group
 
 from outbox_core import AskRefusedError, EffectNotFoundError, InvalidInputError, NoReplyYetError
 from outbox_core.errors import OutboxError, UnreachableError
-from outbox_core.tasks.steps import signalling
+from outbox_core.tasks.signals import api as signalling
 from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T29")

@@ -17,7 +17,7 @@ import pytest
 
 from outbox_core.common.ids import split_key
 from outbox_core.errors import RunCancelledError
-from outbox_core.tasks.steps.gate import Suspension
+from outbox_core.workflows.gate import Suspension
 from tests.tasks.steps.releases import OPERATOR
 from tests.tasks.steps.small_pages import pages_for
 from tests.tiers import seeds

@@ -38,7 +38,7 @@ class Model:
     def _run(self, plan):
         with OutboxTest(app=self.app, bots={}) as kit, self.monkeypatch.context() as patch, pages_for(plan.seed):
             driver = self.driver = ReleaseDriver(kit, self.app, plan)
-            patch.setattr("outbox_core.tasks.steps.branch_order._PATIENCE_S", 0.05)
+            patch.setattr("outbox_core.workflows.branch_order._PATIENCE_S", 0.05)
             patch.setattr(self.app.outbox.tasks, "is_leaving", driver.is_leaving)
             patch.setattr(kit.outbox.runtime.checks, "on_failure", driver.report)
             driver.run()

@@ -13,9 +13,9 @@ from celery import chord, group
 
 from outbox_core import EffectNotFoundError, InvalidInputError, OutboxWarning
 from outbox_core.errors import RunCancelledError
-from outbox_core.tasks.steps import sent as records
-from outbox_core.tasks.steps.outside import Outgoing
+from outbox_core.tasks.sending.outgoing import Outgoing
 from outbox_core.tasks.threads import active_runs
+from outbox_core.workflows import sent as records
 from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T29")

@@ -285,7 +285,7 @@ def test_bad_signals_are_refused(flows):
 
 def test_the_number_of_signals_is_limited(timed, monkeypatch):
     assert MAX_SIGNALS == 1_000
-    monkeypatch.setattr("outbox_core.tasks.steps.delivering.MAX_SIGNALS", 2)
+    monkeypatch.setattr("outbox_core.tasks.signals.delivering.MAX_SIGNALS", 2)
     outbox = timed.app.outbox
     result = collector(timed, 1).delay()
     outbox.signal(result.id, "other")

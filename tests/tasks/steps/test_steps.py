@@ -11,7 +11,7 @@ import pytest
 from celery import group
 
 from outbox_core import InvalidInputError
-from outbox_core.tasks.steps.errors import decode_error, encode_error
+from outbox_core.tasks.values.errors import decode_error, encode_error
 
 pytestmark = pytest.mark.promise("T17")
 

@@ -5,7 +5,7 @@ from celery import chord, group
 from celery.exceptions import Ignore
 
 from outbox_core import InvalidInputError
-from outbox_core.tasks.running import stopping
+from outbox_core.tasks.revoking import stopping
 from tests.engine.workflows.store.operating import change, state
 
 pytestmark = pytest.mark.promise("T18")

@@ -14,8 +14,8 @@ from kombu import serialization
 from outbox_core import RetryLater, install
 from outbox_core.common.system import SignalInterrupt, SystemClock
 from outbox_core.engine.model.cancellation import current_check
-from outbox_core.tasks.steps.sent import digest_of
-from outbox_core.tasks.steps.time_limit import with_time_limit
+from outbox_core.workflows.sent import digest_of
+from outbox_core.workflows.time_limit import with_time_limit
 from tests.stores.postgres.deployment import postgres_server
 
 pytestmark = pytest.mark.promise("T31")

@@ -9,8 +9,8 @@ from outbox_core import InvalidInputError
 from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_PASSED
 from outbox_core.engine.model.effect import RESTORED
 from outbox_core.engine.workflows.store.undos import Undoing
-from outbox_core.stores.mongo.effects.changes import Changes
-from outbox_core.tasks.undo.failed import REVOKED_AFTER_FAILURE
+from outbox_core.tasks.revoking.failed import REVOKED_AFTER_FAILURE
+from outbox_core.tasks.store.effects.changes import Changes
 from outbox_core.worker.celery.control import _store_revocation
 from tests.tasks.deadlines import HOUR, effects, pass_deadlines, sweep
 from tests.tasks.steps.releases import OPERATOR

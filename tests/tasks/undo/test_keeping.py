@@ -7,12 +7,12 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import InvalidInputError
-from outbox_core.admin.operator_request import operator_request
-from outbox_core.events.moving import is_untouched
-from outbox_core.operations.erasure import TenantErasure
+from outbox_core.engine.model.operator_request import operator_request
+from outbox_core.operations.erasing.tenant import TenantErasure
+from outbox_core.operations.health.store.deployment import MongoRestore
 from outbox_core.operations.restore import declare_restore
 from outbox_core.operations.tasks.data import Retention
-from outbox_core.stores.mongo.admin import MongoRestore
+from outbox_core.subscriptions.moving import is_untouched
 from tests.tasks.steps.releases import OPERATOR
 from tests.tasks.undo.trips import Trips, raising, waiting
 

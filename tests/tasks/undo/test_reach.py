@@ -7,7 +7,9 @@ from celery import signals
 
 from outbox_core import InvalidInputError
 from outbox_core.engine.run.revoked_runs import RevokedRuns
-from outbox_core.tasks.running import cancelled, revocation_watch, stopping
+from outbox_core.running import revocation_watch
+from outbox_core.tasks.revoking import reporting as cancelled
+from outbox_core.tasks.revoking import stopping
 from tests.tasks.steps.releases import OPERATOR
 from tests.tasks.undo.trips import Trips, raising, waiting
 from tests.waiting import wait_until

@@ -8,7 +8,7 @@ from celery.exceptions import Ignore, TaskRevokedError
 
 from outbox_core import InvalidInputError
 from outbox_core.errors import WriteConflictError
-from outbox_core.stores.mongo.effects.changes import Changes
+from outbox_core.tasks.store.effects.changes import Changes
 from tests.tasks.steps.releases import OPERATOR
 from tests.tasks.undo.trips import DeclinedError, Trips, raising, waiting
 

@@ -1,6 +1,6 @@
 """Put calls by name and relayed calls in their places, if later calls were stored with their keys first.
 
-See `named.py` and `tasks/running/order.py`.
+See `named.py` and `running/order.py`.
 """
 
 from __future__ import annotations

@@ -17,8 +17,8 @@ from outbox_core.engine.limits.tickets import new_tickets, reserved_turns
 from outbox_core.engine.model.effect import Reservation
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.telemetry.meters import LASTING_FAILURE_S, Alarm
 from outbox_core.errors import TransientError
-from outbox_core.telemetry.meters import LASTING_FAILURE_S, Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence

@@ -9,7 +9,6 @@ from heapq import nsmallest
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.admin.workflow_reads import member_ids
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.deadlines import DEADLINE_AT
@@ -19,6 +18,7 @@ from outbox_core.engine.workflows.chords import ChordState, end_task_id
 from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.latest_steps import with_all_calls
+from outbox_core.operations.tasks.store.workflows_protocol import member_ids
 from outbox_core.operations.tasks.undos import UNDO_FIELDS
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
-    from outbox_core.admin.workflow_reads import WorkflowReads
+    from outbox_core.operations.tasks.store.workflows_protocol import WorkflowReads
     from outbox_core.operations.tasks.undos import UndoSummary
     from outbox_core.operations.tasks.workflow.reading import Records
 

@@ -4,7 +4,7 @@ import pytest
 
 from outbox_core import Limit
 from outbox_core.engine.limits.claiming.admission import Admission
-from outbox_core.stores.memory.collection import Collection
+from outbox_core.local.memory.collection import Collection
 from tests.engine.limits.keyed import Keyed, by_key
 
 pytestmark = [pytest.mark.usefixtures("own_limits"), pytest.mark.parametrize("harness", ["memory"], indirect=True)]

@@ -6,10 +6,10 @@ from functools import partial
 
 import pytest
 
-from outbox_core.admin.operator_request import operator_request
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.claiming.refunds import refund
 from outbox_core.engine.limits.limiters import Unused
+from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.jobs import accept_claim
 from outbox_core.engine.settle.held import HeldJobs

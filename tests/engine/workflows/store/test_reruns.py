@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 from celery import chord, group
 
-from outbox_core.tasks.steps.gate import RunGate
+from outbox_core.workflows.gate import RunGate
 from tests.engine.workflows.store.operating import change, state
 
 pytestmark = pytest.mark.promise("T16")

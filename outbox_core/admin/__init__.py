@@ -1,1 +1,0 @@
-"""The models and writes of operators' actions, which the features use too."""

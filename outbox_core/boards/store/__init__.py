@@ -1,0 +1,1 @@
+"""The queries of boards and cards."""

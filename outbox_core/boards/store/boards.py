@@ -1,0 +1,171 @@
+"""A tenant's boards and cards in MongoDB."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.boards.store.codec import binding_or_error, decode_board, decode_card, encode_board, encode_card
+from outbox_core.common.ids import join_key, require_own
+from outbox_core.engine.mongo.decoding import why_invalid
+from outbox_core.engine.mongo.documents import decode, decode_leniently, raw
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.inserts import insert_all
+from outbox_core.engine.mongo.transactions import collection_in, session_of
+from outbox_core.errors import (
+    BoardNotFoundError,
+    CardNotFoundError,
+    ContentionError,
+    InvalidInputError,
+    UnstorableRowError,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from bson.raw_bson import RawBSONDocument
+    from pymongo.collection import Collection
+    from pymongo.database import Database
+
+    from outbox_core.boards.model import Binding, Board, Card
+    from outbox_core.common.transactions import Transaction
+
+
+class MongoBoards:
+    """The BoardStore in the boards collection."""
+
+    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
+        self._tenant = tenant_id
+        self._boards = database["boards"]
+
+    def get(self, board_id: str, transaction: Transaction | None = None) -> Board:
+        boards = collection_in(transaction, self._boards)
+        with translated():
+            found = boards.find_one({"_id": self._key(board_id)}, session=session_of(transaction))
+        if found is None:
+            raise BoardNotFoundError(f"tenant {self._tenant} has no board {board_id!r}")
+        return decode_board(found)
+
+    def put(self, board: Board, transaction: Transaction) -> Board:
+        require_own(self._tenant, board.tenant_id, "a board")
+        stored = replace(board, version=board.version + 1)
+        key = self._key(board.board_id)
+        _write_version(self._boards, key, encode_board(stored), f"board {board.board_id}", transaction)
+        return stored
+
+    def all(self) -> Sequence[Board]:
+        with translated():
+            found = self._boards.find({"tenant_id": self._tenant}).sort("board_id", 1)
+            return [decode_board(document) for document in found]
+
+    def bindings(self, board_ids: Iterable[str]) -> Mapping[str, Binding | str]:
+        """Bindings are decoded one at a time, so a malformed one does not affect other boards."""
+        keys = {self._key(board_id): board_id for board_id in board_ids}
+        query = {"_id": {"$in": list(keys)}, "binding": {"$ne": None}}
+        with translated():
+            documents = list(raw(self._boards).find(query, {"binding": 1}))
+        return {keys[decode_leniently(document)["_id"]]: _binding(document) for document in documents}
+
+    def _key(self, board_id: str) -> str:
+        return join_key(self._tenant, board_id)
+
+
+class MongoCards:
+    """The CardStore in board_cards."""
+
+    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
+        self._tenant = tenant_id
+        self._cards = database["board_cards"]
+
+    def standing(self, card_ids: Iterable[str]) -> frozenset[str]:
+        keys = {self._key(card_id): card_id for card_id in card_ids}
+        query = {"_id": {"$in": list(keys)}, "deleted_at": None}
+        with translated():
+            return frozenset(keys[found["_id"]] for found in self._cards.find(query, {"_id": 1}))
+
+    def deletions(self, card_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, datetime]:
+        keys = {self._key(card_id): card_id for card_id in card_ids}
+        query = {"_id": {"$in": list(keys)}, "deleted_at": {"$type": "date"}}
+        with translated():
+            found = self._cards.find(query, {"deleted_at": 1}, session=session_of(transaction))
+            return {keys[card["_id"]]: card["deleted_at"] for card in found.batch_size(len(keys) + 1)}
+
+    def live(self, *, after: str = "", limit: int = 1_000) -> Sequence[Card]:
+        """Uses the `live` index, which excludes deleted cards."""
+        query = {"tenant_id": self._tenant, "card_id": {"$gt": after}, "deleted_at": None}
+        with translated():
+            found = self._cards.find(query, hint="live").sort("card_id", 1).limit(limit).batch_size(limit)
+            return [decode_card(document) for document in found]
+
+    def get(self, card_id: str, transaction: Transaction | None = None) -> Card:
+        cards = collection_in(transaction, self._cards)
+        with translated():
+            found = cards.find_one({"_id": self._key(card_id)}, session=session_of(transaction))
+        if found is None:
+            raise CardNotFoundError(f"tenant {self._tenant} has no card {card_id!r}")
+        return decode_card(found)
+
+    def linked(self, link: str) -> Card | None:
+        with translated():
+            query = {"tenant_id": self._tenant, "link": link}
+            found = next(self._cards.find(query).sort([("changed_at", -1), ("card_id", -1)]).limit(1), None)
+        return None if found is None else decode_card(found)
+
+    def in_column(self, board_id: str, column: str, transaction: Transaction, limit: int) -> Sequence[Card]:
+        query = {"tenant_id": self._tenant, "board": board_id, "state": column, "deleted_at": None}
+        with translated():
+            found = self._cards.find(query, session=session_of(transaction)).limit(limit).batch_size(limit)
+            return [decode_card(document) for document in found]
+
+    def listed(self, board_id: str, *, after: str = "", limit: int = 100) -> Sequence[Card]:
+        query = {
+            "tenant_id": self._tenant,
+            "board": board_id,
+            "card_id": {"$gt": after},
+            "deleted_at": None,
+            "archived_at": None,
+        }
+        with translated():
+            found = self._cards.find(query).sort("card_id", 1).limit(limit).batch_size(limit)
+            return [decode_card(document) for document in found]
+
+    def put(self, card: Card, transaction: Transaction) -> Card:
+        require_own(self._tenant, card.tenant_id, "a card")
+        stored = replace(card, version=card.version + 1)
+        key = self._key(card.card_id)
+        try:
+            _write_version(self._cards, key, encode_card(stored), f"card {card.card_id}", transaction)
+        except UnstorableRowError as error:
+            raise InvalidInputError(f"card {card.card_id} cannot be stored: {error}") from error
+        return stored
+
+    def _key(self, card_id: str) -> str:
+        return join_key(self._tenant, card_id)
+
+
+def _write_version(
+    collection: Collection[dict[str, Any]], key: str, fields: dict[str, Any], what: str, transaction: Transaction
+) -> None:
+    """Insert the first version, or update the previous one and keep its unknown fields. Raises ContentionError."""
+    session = session_of(transaction)
+    collection = collection_in(transaction, collection)
+    previous = fields["version"] - 1
+    if previous:
+        query = {"_id": key, "tenant_id": fields["tenant_id"], "version": previous}
+        with translated():
+            written = collection.update_one(query, {"$set": fields}, session=session).matched_count == 1
+    else:
+        rejections = insert_all(collection, [{"_id": key, **fields}], session)
+        if rejections and rejections[0].code != DUPLICATE_KEY:
+            raise InvalidInputError(f"{what} cannot be stored: {rejections[0].reason}")
+        written = not rejections
+    if not written:
+        raise ContentionError(f"{what} was modified concurrently")
+
+
+def _binding(document: RawBSONDocument) -> Binding | str:
+    try:
+        return binding_or_error(decode(document)["binding"])
+    except ValueError as error:
+        return why_invalid(error)

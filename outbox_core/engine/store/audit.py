@@ -1,0 +1,126 @@
+"""A tenant's audit log, stored in run_audit."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from bson import ObjectId
+
+from outbox_core.common.ids import join_key, require_own
+from outbox_core.engine.mongo.client import server_now
+from outbox_core.engine.mongo.documents import decode, raw
+from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.inserts import insert_all
+from outbox_core.engine.mongo.transactions import session_of
+from outbox_core.engine.store.audit_codec import audit_document, decode_audit
+from outbox_core.errors import ContentionError, InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from pymongo.database import Database
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.model.operator_request import OperatorRequest
+    from outbox_core.observers.events import LifecycleEvent
+    from outbox_core.store import AuditRecord
+
+AUDIT = "run_audit"
+_AT_ONCE = 1_000
+
+
+class MongoAuditLog:
+    """The AuditLog in MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
+        self._tenant = tenant_id
+        self._audit = database[AUDIT]
+
+    def record(self, event: LifecycleEvent, by: str, why: str, transaction: Transaction) -> None:
+        require_own(self._tenant, event.tenant_id, "an event")
+        detail: dict[str, str | int] = {"event_id": event.event_id, "sequence": event.sequence}
+        if not write_audit(
+            transaction,
+            self._tenant,
+            key=event.event_id,
+            code=event.event_type,
+            subject=event.task_id,
+            at=event.occurred_at,
+            by=by,
+            why=why,
+            detail=detail,
+        ):
+            raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
+
+    def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction, **detail: str) -> None:
+        key = join_key(code, request.operation)
+        if audited(transaction, self._tenant, [key]):
+            return
+        now = server_now(self._audit.database)
+        record = audit_document(
+            self._tenant, key=key, code=code, subject=subject, at=now, by=request.by, why=request.why, detail=detail
+        )
+        if not write_audits(transaction, [record]):
+            raise ContentionError(f"the audit record of {subject} was written concurrently")
+
+    def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
+        """Malformed documents are skipped."""
+        asked = {name: value for name, value in (("code", code), ("subject", subject)) if value is not None}
+        query = {"tenant_id": self._tenant, **asked}
+        with translated():
+            found = raw(self._audit).find(query).sort([("at", -1), ("_id", -1)]).limit(limit).batch_size(limit)
+            documents = list(found)
+        records = []
+        for document in documents:
+            with suppress(ValueError):
+                records.append(decode_audit(decode(document)))
+        return records
+
+    def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
+        query = {"tenant_id": self._tenant, "subject": {"$in": list(among)}, "code": {"$in": list(codes)}}
+        with translated():
+            found = self._audit.find(query, {"_id": 0, "subject": 1}).hint("by_subject").batch_size(_AT_ONCE)
+            return frozenset(record["subject"] for record in found)
+
+
+def fresh_key() -> str:
+    """Return a unique audit key, for writes that the consumer document already makes idempotent."""
+    return str(ObjectId())
+
+
+def write_audit(  # noqa: PLR0913 - one argument per stored field
+    transaction: Transaction,
+    tenant_id: str,
+    *,
+    key: str,
+    code: str,
+    subject: str,
+    at: datetime,
+    by: str = "",
+    why: str = "",
+    detail: Mapping[str, str | int],
+) -> bool:
+    """Insert an audit record. Return False if its key exists, which aborts the transaction."""
+    record = audit_document(tenant_id, key=key, code=code, subject=subject, at=at, by=by, why=why, detail=detail)
+    return write_audits(transaction, [record])
+
+
+def write_audits(transaction: Transaction, records: Sequence[dict[str, Any]]) -> bool:
+    """Insert audit records in one command. Return False if a key exists, which aborts the transaction."""
+    refused = insert_all(transaction.database[AUDIT], records, session_of(transaction))
+    for rejection in refused:
+        if rejection.code != DUPLICATE_KEY:
+            subject = records[rejection.index]["subject"]
+            raise InvalidInputError(f"the audit record of {subject} cannot be stored: {rejection.reason}")
+    return not refused
+
+
+def audited(transaction: Transaction, tenant_id: str, keys: Sequence[str]) -> frozenset[str]:
+    """Return the keys that already have an audit record."""
+    query = {"_id": {"$in": [join_key(tenant_id, key) for key in keys]}}
+    with translated():
+        found = transaction.database[AUDIT].find(query, {"_id": 1}, session=session_of(transaction))
+        recorded = {record["_id"] for record in found.hint([("_id", 1)]).batch_size(len(keys) + 1)}
+    return frozenset(key for key in keys if join_key(tenant_id, key) in recorded)

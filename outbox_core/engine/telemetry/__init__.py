@@ -1,0 +1,1 @@
+"""The meters and spans through which the engine reports."""

@@ -1,0 +1,1 @@
+"""The queries of the event log, its schedules and its pauses."""

@@ -1,0 +1,1 @@
+"""Consumers, and the stream of an observed table's changes, in PostgreSQL."""

@@ -1,0 +1,1 @@
+"""The queries that count and delete a tenant's data."""

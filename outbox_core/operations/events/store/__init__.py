@@ -1,0 +1,1 @@
+"""The queries that search and erase events."""

@@ -1,0 +1,1 @@
+"""The checks of `outbox doctor`, and the search for overdue work."""

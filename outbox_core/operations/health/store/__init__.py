@@ -1,0 +1,1 @@
+"""The queries that check the database and find overdue work."""

@@ -1,0 +1,1 @@
+"""The queries behind operators' views and changes of limits."""

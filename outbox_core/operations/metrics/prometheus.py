@@ -1,0 +1,363 @@
+"""Prometheus metrics: their definitions, and the collector that serves them."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from outbox_core.common.user_code import catchable
+from outbox_core.engine.model.dead_letters import LetterKind
+from outbox_core.engine.model.states import UNFINISHED, State
+from outbox_core.engine.model.workers import only_default_queue
+from outbox_core.engine.telemetry.meters import REST, Alarm, Count
+from outbox_core.errors import OutboxError
+from outbox_core.operations.metrics.task_families import task_families
+from outbox_core.operations.overview import with_figure
+from outbox_core.operations.tasks.summary import task_metrics
+from outbox_core.operations.tasks.versions import exported_versions
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from prometheus_client.core import Metric
+
+    from outbox_core.engine.telemetry.task_runs import Runs, Series, TaskMetrics
+    from outbox_core.operations.api import OperatorMethods
+    from outbox_core.store import Store
+    from outbox_core.telemetry.metrics import Overview, RelayBacklog
+
+    Samples = Mapping[tuple[str, ...], float]
+
+_log = logging.getLogger("outbox.metrics")
+_TICK_LATE = timedelta(seconds=15)
+_BUSY_SHARE = 10
+"""Wait at least this multiple of the last read's duration, to limit load on a large database."""
+
+
+@dataclass(frozen=True, slots=True)
+class Gauge:
+    """A gauge's name, help text, labels and sample function."""
+
+    name: str
+    field: str
+    """The field of the overview that it shows."""
+
+    documentation: str
+    labels: tuple[str, ...]
+    samples: Callable[[Overview], Samples]
+
+
+def _ages(ages: Mapping[str, timedelta]) -> Samples:
+    return {(name,): age.total_seconds() for name, age in ages.items()}
+
+
+def _counts(counts: Mapping[str, int]) -> Samples:
+    return {(name,): float(count) for name, count in counts.items()}
+
+
+def _effect_counts(overview: Overview) -> Samples:
+    """Include zero counts, because a missing series looks like an exporter outage."""
+    states = (*UNFINISHED, State.FAILED)
+    present = {state for state, _ in overview.rows}
+    samples: dict[tuple[str, ...], float] = {key: float(count) for key, count in overview.rows.items()}
+    return samples | {(state.value, REST): 0.0 for state in states if state.value not in present}
+
+
+GAUGES = (
+    Gauge(
+        "outbox_rows",
+        "rows",
+        "Calls that are not done, by state and tenant. Tenants beyond --top are grouped as _other.",
+        ("state", "tenant"),
+        _effect_counts,
+    ),
+    Gauge(
+        "outbox_oldest_due_seconds",
+        "oldest_due",
+        "Seconds that the tenant's oldest due call has been waiting to run, if no key keeps it parked.",
+        ("tenant",),
+        lambda overview: _ages(overview.oldest_due),
+    ),
+    Gauge(
+        "outbox_due_tenants",
+        "due_tenants",
+        "Tenants with calls due to run.",
+        (),
+        lambda overview: {(): float(overview.due_tenants)},
+    ),
+    Gauge(
+        "outbox_due_effects",
+        "due",
+        "Calls that wait only for a worker, by queue. Excludes limited tasks and paused tenants.",
+        ("queue",),
+        lambda overview: _counts({"": 0, **overview.due}),
+    ),
+    Gauge(
+        "outbox_wanted_processes",
+        "wanted",
+        "Processes that a queue could use now: its running work, what could start within its limits, and one each "
+        "for waiting events, SQL calls and schedules.",
+        ("queue",),
+        lambda overview: _counts({"": 0, **overview.wanted}),
+    ),
+    Gauge(
+        "outbox_dead_letters",
+        "dead",
+        "Failed work that waits to be retried or cancelled, by kind.",
+        ("kind",),
+        lambda overview: {(kind.value,): float(overview.dead.get(kind.value, 0)) for kind in LetterKind},
+    ),
+    Gauge(
+        "outbox_dead_letters_by_class",
+        "dead_by_class",
+        "Failed work that waits to be retried or cancelled, by error class.",
+        ("error_class",),
+        lambda overview: _counts(overview.dead_by_class),
+    ),
+    Gauge(
+        "outbox_undrained_events",
+        "undrained",
+        "Events not yet matched against subscriptions, counted by allocated sequence number.",
+        ("tenant",),
+        lambda overview: _counts(overview.undrained) or {(REST,): 0.0},
+    ),
+    Gauge(
+        "outbox_oldest_undrained_seconds",
+        "oldest_undrained",
+        "Age of the tenant's oldest event not yet matched against subscriptions.",
+        ("tenant",),
+        lambda overview: _ages(overview.oldest_undrained),
+    ),
+    Gauge(
+        "outbox_undrained_tenants",
+        "undrained_tenants",
+        "Tenants with events not yet matched against subscriptions.",
+        (),
+        lambda overview: {(): float(overview.undrained_tenants)},
+    ),
+    Gauge(
+        "outbox_tick_overdue_seconds",
+        "ticks_overdue",
+        "Seconds that a periodic task is overdue. Grows if no worker runs it.",
+        ("tick",),
+        lambda overview: _ages(overview.ticks_overdue),
+    ),
+    Gauge(
+        "outbox_writes_refused",
+        "writes_refused",
+        "Whether MongoDB answers reads but takes no writes, so that workers can neither run calls nor report.",
+        (),
+        lambda overview: {(): float(overview.writes_refused)},
+    ),
+    Gauge("outbox_paused", "paused", "Active pauses, by kind.", ("kind",), lambda overview: _counts(overview.paused)),
+    Gauge(
+        "outbox_oldest_pause_seconds",
+        "oldest_pause",
+        "Age of the oldest active pause.",
+        (),
+        lambda overview: {(): overview.oldest_pause.total_seconds()},
+    ),
+    Gauge(
+        "outbox_consumer_lag",
+        "lags",
+        "Lifecycle events that a consumer has not acknowledged.",
+        ("tenant", "consumer"),
+        lambda overview: {key: float(lag) for key, lag in overview.lags.items()} or {(REST, REST): 0.0},
+    ),
+    Gauge(
+        "outbox_consumer_waiting_seconds",
+        "waiting",
+        "Age of the oldest lifecycle event that a consumer has not acknowledged.",
+        ("tenant", "consumer"),
+        lambda overview: {key: age.total_seconds() for key, age in overview.waiting.items()},
+    ),
+    Gauge(
+        "outbox_consumers_stopped",
+        "consumers_stopped",
+        "Consumers stopped until an operator intervenes.",
+        (),
+        lambda overview: {(): float(overview.consumers_stopped)},
+    ),
+    Gauge(
+        "outbox_schema_steps_pending",
+        "schema_steps_pending",
+        "Schema migrations not yet applied.",
+        (),
+        lambda overview: {(): float(overview.schema_steps_pending)},
+    ),
+    Gauge(
+        "outbox_schedule_overdue_seconds",
+        "schedules",
+        "How long the most overdue schedule of a task has been due without a call.",
+        (),
+        lambda overview: {(): overview.schedules.overdue.total_seconds()},
+    ),
+    Gauge(
+        "outbox_schedules_failing",
+        "schedules",
+        "Schedules whose last two tasks have failed, or that cannot store their calls.",
+        (),
+        lambda overview: {(): float(overview.schedules.failing)},
+    ),
+    Gauge(
+        "outbox_alarms",
+        "alarms",
+        "Active alarm conditions, by alarm.",
+        ("alarm",),
+        lambda overview: {(alarm.value,): float(overview.alarms.get(alarm.value, 0)) for alarm in Alarm},
+    ),
+)
+
+COUNTERS: dict[Count, tuple[str, str, str]] = {
+    Count.FENCED_OUT: ("outbox_fenced_out", "Writes rejected because the worker had lost its claim.", ""),
+    Count.FAILED_CHECKS: ("outbox_failed_checks", "Failures of checks in workers, by check.", "check"),
+    Count.HOLES_FILLED: ("outbox_holes_filled", "Sequence gaps closed with a tombstone after OUTBOX_GAP_GRACE.", ""),
+    Count.EFFECTS_CREATED: ("outbox_rows_made", "Matches stored for events and their subscriptions.", ""),
+    Count.EVENTS_DRAINED: ("outbox_events_drained", "Events processed by subscription matching, including gaps.", ""),
+    Count.SETTLED: ("outbox_settled", "Outcomes recorded, by state transition.", "edge"),
+    Count.RUNS: ("outbox_runs", "Finished runs, by task or bot.", "bot"),
+    Count.RUN_SECONDS: ("outbox_run_seconds", "Total run time in seconds, by task or bot.", "bot"),
+}
+"""Metric name (without `_total`), help text and label name of each worker counter."""
+
+
+def families(overview: Overview) -> Iterator[Metric]:
+    """Yield every metric family, including those without samples. A figure that is unknown has no zero samples."""
+    for gauge in GAUGES:
+        family = GaugeMetricFamily(gauge.name, gauge.documentation, labels=gauge.labels)
+        for labels, value in gauge.samples(overview).items():
+            if value or gauge.field not in overview.unknown:
+                family.add_metric(labels, value)
+        yield family
+    for count, (name, documentation, label) in COUNTERS.items():
+        counter = CounterMetricFamily(name, documentation, labels=(label,) if label else ())
+        found = {
+            label_value: value
+            for (count_name, label_value), value in overview.counts.items()
+            if count_name == count.value
+        }
+        if not (found or label or "counts" in overview.unknown):
+            found[""] = 0.0
+        for label_value, value in found.items():
+            counter.add_metric((label_value,) if label else (), value)
+        yield counter
+    yield from task_families(overview.tasks)
+    if overview.relay is not None:
+        yield from _relay_families(overview.relay)
+
+
+def _relay_families(backlog: RelayBacklog) -> Iterator[Metric]:
+    """An unreadable backlog has no samples, because zero would mean that nothing waits."""
+    yield GaugeMetricFamily("outbox_relay_up", "Whether the relay's backlog could be read.", float(not backlog.error))
+    if not backlog.error:
+        yield GaugeMetricFamily("outbox_relay_rows", "Calls that wait in PostgreSQL for the relay.", backlog.rows)
+        age = backlog.oldest.total_seconds()
+        yield GaugeMetricFamily("outbox_relay_oldest_seconds", "Age of the first call that waits for the relay.", age)
+
+
+def exported(outbox: OperatorMethods, top: int) -> Overview:
+    """Return the overview with the figures of tasks, and with whether MongoDB refuses writes."""
+
+    def read_tasks() -> TaskMetrics:
+        default_queue = only_default_queue(outbox.store.workers) if outbox.settings.uses_mongo else ""
+        return task_metrics(outbox.main_database.metrics, default_queue)
+
+    def add_versions() -> TaskMetrics:
+        found = exported_versions(outbox.store)
+        return replace(overview.tasks, versions=found.versions, patches=found.patches)
+
+    overview = with_figure(outbox.overview(top), "tasks", read_tasks)
+    if not outbox.settings.uses_mongo:
+        return overview
+    overview = with_figure(overview, "tasks", add_versions)  # If this fails, the other figures of tasks are kept.
+    return with_figure(overview, "writes_refused", partial(_are_writes_refused, outbox.store, overview))
+
+
+def _are_writes_refused(store: Store, overview: Overview) -> bool:
+    """A tick that is on time shows that workers can write, so a healthy deployment is not probed."""
+    if overview.ticks_overdue.get("sweep", _TICK_LATE) < _TICK_LATE:
+        return False
+    refusal = store.write_probe.refusal()
+    return refusal is not None and not refusal.is_for_this_user
+
+
+def _never_fewer(before: Mapping[Series, Runs], now: Mapping[Series, Runs]) -> dict[Series, Runs]:
+    """Keep a series' earlier totals until none of its counters would decrease."""
+    return {
+        **now,
+        **{series: runs for series, runs in before.items() if series not in now or not now[series].includes(runs)},
+    }
+
+
+class Snapshots(Collector):
+    """Serve the latest overview as metrics, so a scrape never queries the store.
+
+    A failed read sets `outbox_up` to 0. It keeps the previous snapshot, so that alerts keep firing, but not the figures
+    that an autoscaler acts on. Counters never decrease, even after a database restore, because Prometheus would treat
+    that as a reset and count the whole value again.
+    """
+
+    def __init__(self, read: Callable[[], Overview], clock: Callable[[], float] = time.monotonic) -> None:
+        self._read = read
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._overview: Overview | None = None
+        self._read_at = 0.0
+        self._duration = 0.0
+        self._up = False
+
+    def read(self) -> None:
+        """Take a new snapshot, propagating any error."""
+        started = self._clock()
+        overview = self._read()
+        with self._lock:
+            before = {} if self._overview is None else self._overview.counts
+            counts = {key: max(value, before.get(key, value)) for key, value in overview.counts.items()}
+            runs = _never_fewer({} if self._overview is None else self._overview.tasks.runs, overview.tasks.runs)
+            self._overview = replace(overview, counts={**before, **counts}, tasks=replace(overview.tasks, runs=runs))
+            self._read_at = self._clock()
+            self._up = True
+            self._duration = self._read_at - started
+
+    def refresh(self, interval: float) -> float:
+        """Take a new snapshot, catching errors, and return the seconds until the next refresh."""
+        try:
+            self.read()
+        except catchable() as error:  # The exporter must survive any failed read.
+            if self._up or self._overview is None:
+                expected = isinstance(error, OutboxError)
+                _log.warning(
+                    "could not read the database: %s", error if expected else repr(error), exc_info=not expected
+                )
+            with self._lock:
+                self._up = False
+            return interval
+        return max(interval, _BUSY_SHARE * self._duration)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics of the latest snapshot."""
+        with self._lock:
+            overview = self._overview
+            up = self._up
+            duration = self._duration
+            age = self._clock() - self._read_at
+        yield GaugeMetricFamily("outbox_up", "Whether the last database read succeeded.", value=float(up))
+        if overview is None:
+            return
+        yield GaugeMetricFamily(
+            "outbox_snapshot_age_seconds", "Time since the last successful database read.", value=age
+        )
+        yield GaugeMetricFamily(
+            "outbox_snapshot_seconds", "Duration of the last successful database read.", value=duration
+        )
+        if not up:
+            overview = replace(overview, wanted={}, due={}).without("wanted", "due")
+        yield from families(overview)

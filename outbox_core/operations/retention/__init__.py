@@ -1,0 +1,1 @@
+"""Delete events, run records, dead letters and receipts when their retention ends."""

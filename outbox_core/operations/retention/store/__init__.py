@@ -1,0 +1,1 @@
+"""The queries that prune events and their run records."""

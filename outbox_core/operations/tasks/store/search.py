@@ -1,0 +1,264 @@
+"""Cross-tenant lookups for operators."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import pymongo
+from pymongo.read_concern import ReadConcern
+
+from outbox_core.common.ids import TASKS, is_id, join_key, task_key
+from outbox_core.common.payload import stored_text
+from outbox_core.engine.model.effect import PROJECTION, TASK
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.documents import ids_of, raw, readable
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import BY_ID, COUNT_S, STATE_INDEX
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.workflows.versions import VERSION
+from outbox_core.operations.tasks.store.claimed import read_claimed
+from outbox_core.operations.tasks.store.launches import read_recent_launches
+from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
+from outbox_core.tasks.scan import (
+    MATCH,
+    UNKNOWN_PLACE,
+    CountsBySubscription,
+    ErrorCount,
+    PathCount,
+    ScanExtent,
+    TaskPosition,
+)
+from outbox_core.tasks.started import MAX_CLAIMED
+from outbox_core.tasks.store.matches import MongoMatches
+from outbox_core.tasks.store.scan_codec import (
+    candidate_ranges,
+    error_filter,
+    error_stages,
+    scan_filter,
+    scan_index,
+    scan_order,
+    scan_range,
+    time_field,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from pymongo.database import Database
+
+    from outbox_core.engine.model.outcomes import RunRecord
+    from outbox_core.tasks.parameters import KnownParameters
+    from outbox_core.tasks.scan import TaskScan
+
+_MAX_ERROR_GROUPS = 2_000
+_T = TypeVar("_T")
+
+
+class MongoSearch:
+    """A `Search` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]], parameters: KnownParameters) -> None:
+        self._parameters = parameters
+        self._database = database.with_options(codec_options=TOLERANT)
+        self._matches = MongoMatches(database)
+
+    def subscribed_tasks(self) -> frozenset[str]:
+        return self._matches.task_names()
+
+    def matches(self, task_ids: Sequence[str], tenant_id: str | None) -> Sequence[StoredEffect]:
+        return self._matches.with_ids(task_ids, tenant_id)
+
+    def count_by_subscription(
+        self, name: str, tenant_ids: Sequence[str] | None, *, failed: bool
+    ) -> CountsBySubscription | None:
+        return self._matches.count_by_subscription(name, tenant_ids, failed=failed)
+
+    def recent_launches(
+        self, sub_id: str, tenant_id: str | None, limit: int
+    ) -> Sequence[tuple[StoredEffect, RunRecord | None]] | None:
+        return read_recent_launches(self._database, sub_id, tenant_id, limit)
+
+    def extent(self, scan: TaskScan, size: int) -> ScanExtent:
+        found = [_with_best_index(part, partial(self._extent, size=size)) for part in scan.parts()]
+        if ends := [one.last for one in found if one.last]:
+            return ScanExtent(size, min(ends) if scan.oldest_first else max(ends))
+        return ScanExtent(sum(one.size for one in found), None)
+
+    def _extent(self, scan: TaskScan, size: int) -> ScanExtent:
+        keys: list[dict[str, Any]] = [{"$match": scan_range(scan)}, {"$sort": dict(scan_order(scan))}, {"$limit": size}]
+        last = {"$max" if scan.oldest_first else "$min": f"${time_field(scan)}"}
+        group = {"$group": {"_id": None, "size": {"$sum": 1}, "last": last}}
+        for found in self._database[EFFECTS].aggregate([*keys, group], hint=scan_index(scan)):
+            return ScanExtent(found["size"], found["last"] if found["size"] == size else None)
+        return ScanExtent(0, None)
+
+    def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
+        with UnlessIndexIsPending():
+            return self._candidates(scan, limit)
+        return None
+
+    def _candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
+        effects = self._database[EFFECTS]
+        ranges = []
+        ids: list[str] = []
+        positions: list[TaskPosition] = []
+        with translated():
+            for index, query in candidate_ranges(scan):
+                count = effects.count_documents(query, hint=index, limit=limit)
+                limit -= count
+                if limit <= 0:
+                    return None
+                if count:
+                    ranges.append((index, query))
+            for index, query in ranges:
+                ids += ids_of(effects.find(query, ["_id"], hint=index))
+            for part in replace(scan, candidates=tuple(ids)).parts():
+                found = effects.find(scan_filter(part), ["updated_at"], hint=scan_index(part))
+                positions += (TaskPosition.of(StoredEffect(document)) for document in found)
+        return sorted(positions, reverse=not scan.oldest_first)
+
+    def tasks(self, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
+        def read(part: TaskScan) -> list[Mapping[str, Any]]:
+            found = raw(self._database[EFFECTS]).find(scan_filter(part), sort=scan_order(part), hint=scan_index(part))
+            return list(map(readable, found.limit(limit).batch_size(limit)))
+
+        # Launches first, so that a call that is made meanwhile is found.
+        rows = [row for part in reversed(scan.parts()) for row in _with_best_index(part, read)]
+        rows.sort(key=lambda row: (row[time_field(scan)], str(row["_id"])), reverse=not scan.oldest_first)
+        return [self._parameters.in_effect(StoredEffect(row)).with_subscribed(scan.subscribed) for row in rows[:limit]]
+
+    def count_tasks(self, scan: TaskScan) -> int:
+        def count(part: TaskScan) -> int:
+            return self._database[EFFECTS].count_documents(scan_filter(part), hint=scan_index(part))
+
+        with pymongo.timeout(COUNT_S):
+            return sum(_with_best_index(part, count) for part in scan.parts())
+
+    def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[StoredEffect]:
+        query = {**scan_filter(replace(scan, kinds=(TASK,))), "event_id": task_id}
+        with translated():
+            found = raw(self._database[EFFECTS]).find(query, hint="by_task_id") if TASK in scan.kinds else ()
+            tasks = [self._parameters.in_effect(StoredEffect(readable(document))) for document in found]
+        if tasks or MATCH not in scan.kinds:
+            return tasks
+        launch_ids = {match.effect_id for match in self.matches([task_id], scan.tenant_id)}
+        if scan.among is not None:
+            launch_ids &= set(scan.among)
+        return self.tasks(replace(scan, kinds=(MATCH,), among=tuple(launch_ids)), 1) if launch_ids else []
+
+    def started(self, now: datetime, limit: int = MAX_CLAIMED) -> frozenset[str] | None:
+        return read_claimed(self._database, now, limit).started
+
+    def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
+        largest = [{"$sort": {"tasks": -1}}, {"$limit": _MAX_ERROR_GROUPS}]
+        return [
+            _error_count(one) for part in scan.parts() for one in self._by_error(part, *error_stages(part), *largest)
+        ]
+
+    def count_paths(self, scan: TaskScan, names: Sequence[str] = ()) -> Sequence[PathCount]:
+        # Without a snapshot, a call that changes its state could move to a part of the index that was already read.
+        effects = self._database[EFFECTS].with_options(read_concern=ReadConcern("snapshot"))
+        group = {"_id": {field: f"${field}" for field in ("bot_id", VERSION, "patches")}, "tasks": {"$sum": 1}}
+
+        def count(part: TaskScan) -> list[dict[str, Any]]:
+            query = scan_filter(part) | ({"bot_id": {"$in": list(names)}} if names else {})
+            return list(effects.aggregate([{"$match": query}, {"$group": group}], hint=scan_index(part)))
+
+        with pymongo.timeout(COUNT_S):
+            groups = [(StoredEffect(one["_id"]), one["tasks"]) for one in _with_best_index(scan, count)]
+        return [PathCount(task.name, task.version or 1, task.patches, tasks) for task, tasks in groups]
+
+    def last_errors(self, effect_ids: Sequence[str]) -> Sequence[tuple[str, str]]:
+        with translated():
+            query = {"_id": {"$in": list(effect_ids)}}
+            found = raw(self._database[EFFECTS]).find(query, {"last_error": 1}, hint=BY_ID, batch_size=len(effect_ids))
+            errors = {stored_text(row, "_id"): stored_text(row, "last_error") for row in map(readable, found)}
+        return [(effect_id, errors[effect_id]) for effect_id in effect_ids if errors.get(effect_id)]
+
+    def error_classes(self, scan: TaskScan) -> Sequence[str]:
+        group = {"$group": {"_id": "$error_class"}}
+        return [
+            one["_id"] for part in scan.parts() for one in self._by_error(part, {"$match": error_filter(part)}, group)
+        ]
+
+    def _by_error(self, part: TaskScan, *stages: Any) -> list[dict[str, Any]]:  # noqa: ANN401 - of a pipeline
+        index = scan_index(part, by_error=True)
+        with translated(), pymongo.timeout(COUNT_S):
+            return list(self._database[EFFECTS].aggregate(list(stages), hint=index, batchSize=_MAX_ERROR_GROUPS))
+
+    def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
+        time = FINISHED_AT.get(state, "not_before")
+        query = {"tenant_id": tenant_id or {"$gt": ""}, "state": state.value, time: {"$gte": first, "$lte": last}}
+        if state in FINISHED_AT:
+            order = {"tenant_id": -1, time: -1}
+        elif state is State.PAUSED:
+            order = {"tenant_id": 1, "sub_id": 1, time: 1}
+        else:
+            order = {"tenant_id": 1, "state": 1, time: 1}
+
+        def first_by(field: str, **narrowed: object) -> list[tuple[str, datetime]]:
+            group = {"_id": f"${field}", "at": {"$first": f"${time}"}}
+            pipeline: list[dict[str, Any]] = [{"$match": {**query, **narrowed}}, {"$sort": order}, {"$group": group}]
+            with translated():
+                found = list(self._database[EFFECTS].aggregate(pipeline, hint=STATE_INDEX[state]))
+            valid = (one for one in found if is_id(one["_id"]) or (field, one["_id"]) == ("sub_id", TASKS))
+            return [(one["_id"], one["at"]) for one in valid if isinstance(one["at"], datetime)]
+
+        tenants = first_by("tenant_id")
+        if state is not State.PAUSED:
+            return [FirstEffect(at, tenant, "") for tenant, at in tenants]
+        return [
+            FirstEffect(at, one, sub)
+            for one, _ in tenants
+            for sub, at in first_by("sub_id", tenant_id=one, sub_id={"$gt": ""})
+        ]
+
+    def locate(self, tenant_ids: Sequence[str], item_id: str) -> Sequence[str]:
+        found = set()
+        with translated():
+            for collection, key in (("board_events", join_key), (EFFECTS, task_key)):
+                keys = {key(tenant, item_id): tenant for tenant in tenant_ids}
+                found |= {keys[one] for one in self._database[collection].distinct("_id", {"_id": {"$in": list(keys)}})}
+        return sorted(found)
+
+    def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
+        """Each read skips the rest of the previous one's last tenant."""
+        collection = self._database[OWNED[kind]]
+        owners: list[str] = []
+        while len(owners) < limit:
+            with translated():
+                keys = collection.find({"tenant_id": {"$gt": after}}, {"_id": 0, "tenant_id": 1})
+                page = [stored_text(key, "tenant_id") for key in keys.sort("tenant_id").limit(limit).batch_size(limit)]
+            owners += sorted(set(filter(is_id, page)))
+            if len(page) < limit or max(page) <= after:
+                break
+            after = max(page)
+        return owners[:limit]
+
+
+def _with_best_index(part: TaskScan, read: Callable[[TaskScan], _T]) -> _T:
+    """Read a part of a scan. If its index is still being built, read it among all tasks, which is only slower."""
+    with UnlessIndexIsPending(), translated():
+        return read(part)
+    with translated():
+        return read(replace(part, index_pending=True))
+
+
+def _error_count(group: Mapping[str, Any]) -> ErrorCount:
+    key = group["_id"]
+    return ErrorCount(
+        name=stored_text(key, "name") or PROJECTION,
+        error=stored_text(key, "error"),
+        error_at=stored_text(key, "at") or UNKNOWN_PLACE,
+        failed=key["state"] == State.FAILED,
+        tasks=group["tasks"],
+        first_at=group["first_at"],
+        last_at=group["last_at"],
+        latest=list(map(str, group["latest"])),
+    )

@@ -1,0 +1,1 @@
+"""The periodic work of a deployment, which beat or a worker starts."""

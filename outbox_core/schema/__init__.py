@@ -1,0 +1,1 @@
+"""MongoDB's collections and indexes, and the steps that create them."""

@@ -1,1 +1,0 @@
-"""The MongoDB store. All queries and driver calls are in this package."""

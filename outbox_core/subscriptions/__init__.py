@@ -1,0 +1,1 @@
+"""What events start: subscriptions, the drain, bots and backfills."""

@@ -1,0 +1,1 @@
+"""The queries of subscriptions, their declarations and the drain."""

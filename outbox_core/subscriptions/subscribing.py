@@ -1,0 +1,368 @@
+"""Create, validate, update and enable subscriptions."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, replace
+from difflib import get_close_matches
+from typing import TYPE_CHECKING, Any, Protocol
+
+from outbox_core.boards.model import CARD_TYPE
+from outbox_core.common.ids import ALL_TENANTS, task_bot_id
+from outbox_core.common.limits import MAX_SUBSCRIPTION_BYTES, MAX_VARS_BYTES
+from outbox_core.common.payload import require_json
+from outbox_core.common.user_code import signature_of
+from outbox_core.engine.model.effect import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
+from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
+from outbox_core.events.staged_events import relay_tenant
+from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, Subscription, differences
+from outbox_core.handlers import registry
+from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
+from outbox_core.subscriptions.pausing import release_paused, resumable_subscriptions
+from outbox_core.subscriptions.shared import start_time, store_to_change
+from outbox_core.subscriptions.versions import declared_by
+from outbox_core.subscriptions.webhooks import (
+    await_free_id,
+    changes_endpoint,
+    end_automatic_pause,
+    is_endpoint,
+    record_removal,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from outbox_core.events.store.model import SubscriptionStore
+    from outbox_core.feature_runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+    from outbox_core.subscriptions.bots import Bot
+    from outbox_core.tasks.registry import Tasks
+
+SECRET_PREFIX = "whsec_"  # noqa: S105 - a prefix, not a secret
+"""The prefix of a Standard Webhooks signing secret."""
+
+_SOURCES = (BOARD, FORGE, APP, CLOUDEVENTS, SCHEDULE)
+_UNRESTRICTED = {APP, CLOUDEVENTS, SCHEDULE}
+"""Sources whose events may have any type and state."""
+
+_CARD_STATES = ("open", "closed", "merged")
+"""The states of an issue and of a pull request."""
+
+_IN_COLUMNS = (CARD_TYPE, *ITEM_KINDS)
+"""Event types whose state is a column name, which can be any string."""
+
+_DOTTED_NAME = re.compile(r"\w+(\.\w+)+")
+_MODES = (DIRECT, BOARD_MODE)
+_TYPES_OF = {BOARD: (*CARD_KINDS, *_IN_COLUMNS), FORGE: (*COMMENT_KINDS, ISSUE_SIDE_KIND)}
+
+
+@dataclass(frozen=True, slots=True)
+class Added:
+    """The stored subscription, and whether this call created it."""
+
+    rule: Subscription
+    fresh: bool
+
+
+class NamedTask(Protocol):
+    """A Celery task."""
+
+    @property
+    def name(self) -> str: ...  # noqa: D102 - Celery's attribute
+
+
+def target_of(target: str | NamedTask, tasks: Tasks) -> tuple[str, Tasks]:
+    """Return the stored name of a bot or task, and the tasks among which to look for it."""
+    if isinstance(target, str):
+        is_task = tasks.get(task_bot_id(target)) or _DOTTED_NAME.fullmatch(target)
+        return (task_bot_id(target) if is_task else target), tasks
+    outbox = getattr(getattr(target, "app", None), "outbox", None)
+    if outbox is None:
+        raise InvalidInputError(f"bot id: {target!r:.80} is neither a name nor a task of an app with install(app)")
+    return task_bot_id(target.name), outbox.tasks
+
+
+def with_route(subscription: Subscription, tasks: Tasks) -> Subscription:
+    """Return a subscription with its task's route. If this process lacks the task, a worker stores the route."""
+    task = tasks.get(subscription.bot_id)
+    return replace(subscription, route=task.route if task else None)
+
+
+def check_handler(subscription: Subscription, tasks: Tasks) -> bool:
+    """Return whether this process defines the bot or task. Raises InvalidInputError if it could never run."""
+    arguments = dict(subscription.vars)
+    if subscription.args_var:
+        arguments[subscription.args_var] = None
+    bot = registry.get(subscription.bot_id)
+    if bot is not None:
+        if not bot.flow.batch:  # Its calls take any arguments.
+            _require_arguments(bot, arguments)
+        if bot.check_vars is not None:
+            bot.check_vars(subscription.vars)
+        return True
+    if subscription.mode == DIRECT and subscription.bot_id in getattr(tasks, "ordinary", ()):
+        raise InvalidInputError(
+            f"task {subscription.bot_id} is not durable; give it base=DurableTask, or list it in install()"
+        )
+    task = tasks.get(subscription.bot_id)
+    if task is not None:
+        task.check(arguments)
+    return task is not None
+
+
+def _require_arguments(handler: Bot, arguments: Mapping[str, Any]) -> None:
+    signature = signature_of(handler.function)
+    try:
+        signature.bind(None, **arguments)  # None replaces the first argument, which the worker supplies.
+    except TypeError as error:
+        # Omit annotations, whose formatting depends on how the bot's module was compiled.
+        plain = (parameter.replace(annotation=parameter.empty) for parameter in signature.parameters.values())
+        accepted = ", ".join(map(str, plain))
+        raise InvalidInputError(
+            f"bot {handler.bot_id!r} takes ({accepted}): with these vars and args_var, {error}"
+        ) from None
+
+
+def subscribe(
+    store: Store, runtime: Runtime, subscription: Subscription, tasks: Tasks, check: Callable[[Subscription], None]
+) -> Added:
+    """Store a subscription for its tenant or for all, as `add_subscription` describes."""
+    if is_endpoint(runtime, subscription):
+        freed_at = await_free_id(store, runtime, subscription.tenant_id, subscription.sub_id)
+        subscription = replace(subscription, id_freed_at=freed_at)
+    if not subscription.for_all_tenants:
+        tenant = store.tenant(subscription.tenant_id)
+        relay_tenant(tenant, runtime)  # Earlier events must be in the log, so that they do not match.
+        return add_subscription(tenant, with_route(subscription, tasks), check)
+    require_storable(subscription)
+    _require_shareable(subscription, runtime, tasks)
+    sub_id = subscription.sub_id
+    existing = store.all_tenants.get([sub_id]).get(sub_id)
+    if sub_id in declared_by(tasks) or (isinstance(existing, Subscription) and existing.declared):
+        raise InvalidInputError(f"the task {sub_id} has declared a subscription with this id; use another id")
+    if existing is None:
+        if owner := store.declarations.tenant_using(sub_id):
+            raise InvalidInputError(f"tenant {owner} already has a subscription {sub_id!r}; use another id")
+        check(subscription)
+    now = start_time(store, runtime)
+    return _insert(store.all_tenants, replace(subscription, created_at=now, added_at=now))
+
+
+def _require_shareable(subscription: Subscription, runtime: Runtime, tasks: Tasks) -> None:
+    name = subscription.bot_id
+    is_task = tasks.get(name) or name in getattr(tasks, "ordinary", ()) or _DOTTED_NAME.fullmatch(name)
+    if is_task and not runtime.bots.get(name):
+        raise InvalidInputError(f"the task {name} cannot be subscribed with the tenant '*'; give it `on=` instead")
+    if subscription.declared:
+        raise InvalidInputError(f"origin: {subscription.origin!r} is reserved for the subscriptions that tasks declare")
+
+
+def add_subscription(
+    store: TenantStore, rule: Subscription, check: Callable[[Subscription], None] = lambda _: None
+) -> Added:
+    """Store a subscription and return it with its horizon.
+
+    Events already in the log never match; an event that later fills a gap can. A read error creates nothing.
+    Idempotent: an identical subscription keeps its horizon, enabled state and origin. Raises InvalidInputError if a
+    different subscription has the id or `require_storable` fails. `check` may refuse only a new one.
+    """
+    require_storable(rule)
+    existing = store.subscriptions.get([rule.sub_id]).get(rule.sub_id)
+    if isinstance(existing, Subscription) and existing.for_all_tenants:
+        # The lookup prefers that subscription only if the tenant has none of this id, or has disabled it.
+        if disabled := [one for one in store.subscriptions.all() if one.sub_id == rule.sub_id]:
+            return Added(disabled[0], fresh=False)
+        if existing.shared:
+            raise InvalidInputError(f"subscription {rule.sub_id!r} exists for all tenants; use another id")
+        if existing.enabled:
+            raise InvalidInputError(
+                f"the task {rule.sub_id} declares this subscription for all tenants; use another id"
+            )
+        existing = None
+    if existing is None:
+        check(rule)
+    cursor = store.progress.load()
+    created = replace(rule, horizon=store.log.horizon(cursor.seq), created_at=cursor.now)
+    return _insert(store.subscriptions, created)
+
+
+def _insert(subscriptions: SubscriptionStore, rule: Subscription) -> Added:
+    if subscriptions.add(rule):
+        return Added(rule, fresh=True)
+    prefix = f"tenant {rule.tenant_id} already has a subscription {rule.sub_id!r}"
+    existing = subscriptions.get([rule.sub_id]).get(rule.sub_id)
+    if existing is None:
+        raise TransientError(f"{prefix}, which is being created or removed; try again")
+    if isinstance(existing, str):  # The reason why its document cannot be decoded.
+        raise InvalidInputError(f"{prefix}, which cannot be read ({existing}); remove it first")
+    if conflicts := differences(existing, rule):
+        raise InvalidInputError(
+            f"{prefix}, with different content: {'; '.join(conflicts)}; "
+            "change it with update_subscription() or `outbox subscriptions update`"
+        )
+    return Added(existing, fresh=False)
+
+
+def require_storable(subscription: Subscription) -> None:
+    """Raise InvalidInputError if the subscription cannot be stored, exceeds a limit or contains a secret."""
+    require_json(dict(subscription.vars), "vars", MAX_VARS_BYTES)
+    strings = {name: getattr(subscription, name) for name in ("repo", "mode", "args_var", "origin", "created_by")}
+    document = {**strings, "match": asdict(subscription.match), "consume_labels": subscription.consume_labels}
+    require_json(document, f"subscription {subscription.sub_id}", MAX_SUBSCRIPTION_BYTES)
+    for name, value in subscription.vars.items():
+        if any(SECRET_PREFIX in text for text in _strings_in(value)):
+            raise InvalidInputError(
+                f"vars: {name} contains a secret ({SECRET_PREFIX}…), but subscriptions are stored in plain text; "
+                "put the secret into OUTBOX_WEBHOOK_SECRETS and give its name, or use webhook_sender"
+            )
+
+
+def _strings_in(value: Any) -> Iterator[str]:  # noqa: ANN401 - a value of a JSON object
+    match value:
+        case str():
+            yield value
+        case Mapping():
+            for key, inner in value.items():
+                yield key
+                yield from _strings_in(inner)
+        case list() | tuple():
+            for inner in value:
+                yield from _strings_in(inner)
+        case _:
+            pass
+
+
+def update_subscription(
+    store: Store,
+    runtime: Runtime,
+    tenant: str,
+    sub_id: str,
+    changes: Mapping[str, Any],
+    check: Callable[[Subscription], None],
+) -> Subscription:
+    """Replace the named fields and match terms, and return the subscription. `check` may refuse the result.
+
+    Raises SubscriptionNotFoundError or InvalidInputError, with nothing written.
+    """
+    valid = [*(name for name in EDITABLE if name != "match"), *Match.__slots__]
+    if unknown := changes.keys() - valid:
+        raise InvalidInputError(f"cannot update {min(unknown)!r}; valid fields: {', '.join(valid)}")
+    terms = {name: value for name, value in changes.items() if name in Match.__slots__}
+    fields = {name: value for name, value in changes.items() if name not in terms}
+    tasks = runtime.tasks
+    if "bot_id" in fields:
+        fields["bot_id"], tasks = target_of(fields["bot_id"], tasks)
+    has_new_endpoint = False
+
+    def change(current: Subscription) -> Subscription:
+        nonlocal has_new_endpoint
+        updated = replace(current, match=replace(current.match, **terms), **fields)
+        require_storable(updated)
+        if updated.shared and "bot_id" in fields:
+            _require_shareable(updated, runtime, tasks)
+        check(updated)
+        has_new_endpoint = changes_endpoint(runtime, current, updated)
+        return with_route(updated, tasks) if updated.bot_id != current.bot_id else updated
+
+    subscriptions = store_to_change(store, tenant, sub_id)
+    subscription = subscriptions.update(sub_id, change)
+    if has_new_endpoint:
+        subscriptions.release_deliveries(sub_id)  # After a crash here, they wait until the former URL's hold ends.
+    if "bot_id" in changes:
+        # Effects may have been waiting for the old bot's pause. After a crash here, the repair tick resumes them.
+        scope = Scope(PauseKind.SUBSCRIPTION, tenant, sub_id)
+        waiting = resumable_subscriptions(store, runtime, [scope]) if tenant == ALL_TENANTS else [(tenant, sub_id)]
+        release_paused(store, runtime, waiting)
+    return subscription
+
+
+def enable_subscription(store: TenantStore, sub_id: str) -> bool:
+    """Enable a subscription with a new horizon, and return whether it was disabled.
+
+    Raises SubscriptionNotFoundError.
+    """
+    if sub_id not in store.subscriptions.get([sub_id]):
+        raise SubscriptionNotFoundError(f"tenant {store.tenant_id} has no subscription {sub_id!r}")
+    horizon = store.log.horizon(store.progress.load().seq)
+    return store.subscriptions.set_enabled(sub_id, enabled=True, horizon=horizon)
+
+
+def set_enabled(store: Store, runtime: Runtime, tenant: str, sub_id: str, *, enabled: bool) -> bool:
+    """Enable or disable a subscription of a tenant or of all, and return whether that has changed it."""
+    subscriptions = store_to_change(store, tenant, sub_id)
+    if not enabled:
+        changed = subscriptions.set_enabled(sub_id, enabled=False)
+        end_automatic_pause(store, runtime, tenant, sub_id)
+        return changed
+    if tenant == ALL_TENANTS:
+        return subscriptions.set_enabled(sub_id, enabled=True, since=start_time(store, runtime))
+    relay_tenant(store.tenant(tenant), runtime)  # Earlier events must be in the log, so that they do not match.
+    return enable_subscription(store.tenant(tenant), sub_id)
+
+
+def unsubscribe(store: Store, runtime: Runtime, tenant: str, sub_id: str) -> bool:
+    """Remove a subscription of a tenant or of all, and return whether it existed."""
+    subscriptions = store_to_change(store, tenant, sub_id)
+    found = subscriptions.get([sub_id]).get(sub_id)
+    if isinstance(found, str) or (found and is_endpoint(runtime, found)):  # An unreadable one may be an endpoint.
+        record_removal(store, tenant, sub_id)
+    existed = subscriptions.remove(sub_id)
+    subscriptions.free_ordering_keys(sub_id)  # Even if it is missing: an earlier call may have died here.
+    end_automatic_pause(store, runtime, tenant, sub_id)
+    return existed
+
+
+def unmatchable_terms(subscription: Subscription, *, has_own_sources: bool = False) -> tuple[str, ...]:
+    """Return a reason for each term that no event source can match.
+
+    With `has_own_sources`, an unknown source is taken for the application's, unless it differs only in its case.
+    """
+    return tuple(_reasons(subscription, has_own_sources=has_own_sources))
+
+
+def _reasons(subscription: Subscription, *, has_own_sources: bool) -> Iterator[str]:
+    match = subscription.match
+    if subscription.mode not in _MODES:
+        yield f"mode {subscription.mode!r} is unknown; use {' or '.join(_MODES)}"
+    for name in match.__slots__:
+        if any(not value.strip() for value in getattr(match, name)):
+            yield f"{name} contains an empty string"
+    for term in (subscription.repo, *(term for name in match.__slots__ for term in getattr(match, name))):
+        if term.strip() not in {term, ""}:
+            yield f"the term {term!r} has surrounding white space (did you mean {term.strip()!r}?)"
+    for name in match.types:
+        if "*" in name:
+            yield f"the type {name!r} is not a pattern; list each type, or none to match all"
+    unknown = [source for source in match.sources if source not in _SOURCES]
+    for source in unknown:
+        if has_own_sources and source.lower() not in _SOURCES:
+            continue
+        problem = f"unknown source {source!r}{_suggestion(source, _SOURCES)}"
+        built_in = ", ".join(_SOURCES)
+        yield f"{problem}: use a built-in source ({built_in}), or publish your events with source={source!r}"
+    if not unknown:
+        yield from _outside_of_sources(match)
+    if subscription.repo and match.repos and subscription.repo.casefold() not in map(str.casefold, match.repos):
+        yield f"repo is {subscription.repo!r} but repos does not include it"
+
+
+def _outside_of_sources(match: Match) -> Iterator[str]:
+    """Yield a reason for each type or state that the selected sources never produce."""
+    if not match.sources or _UNRESTRICTED & set(match.sources):
+        return
+    valid_types = [name for source in match.sources for name in _TYPES_OF[source]]
+    for name in match.types:
+        if name not in valid_types:
+            yield f"no type {name!r} comes from {' or '.join(match.sources)}{_suggestion(name, valid_types)}"
+    if BOARD in match.sources and (not match.types or set(match.types) & set(_IN_COLUMNS)):
+        return
+    for state in match.subject_states:
+        if state not in _CARD_STATES:
+            yield f"no card has the state {state!r}{_suggestion(state, _CARD_STATES)}"
+
+
+def _suggestion(word: str, choices: Iterable[str]) -> str:
+    closest = get_close_matches(word, list(choices), n=1)
+    return f" (did you mean {closest[0]}?)" if closest else ""

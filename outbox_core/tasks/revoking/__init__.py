@@ -1,0 +1,1 @@
+"""Revoke, cancel and terminate calls."""

@@ -1,0 +1,1 @@
+"""Send signals to calls, and wait for their answers."""

@@ -1,0 +1,232 @@
+"""`outbox.signal`: find the way by which a signal reaches its task. `delivering.py` and `entities.py` store it."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import Id, as_id, require_event_id, require_id
+from outbox_core.common.payload import require_json, to_json
+from outbox_core.engine.keys.unique import unique_of
+from outbox_core.engine.run.replaying import is_replaying
+from outbox_core.engine.run.running import current_tenant, tenants_to_search
+from outbox_core.engine.workflows.steps import (
+    Signal,
+    require_name,
+)
+from outbox_core.errors import (
+    AccessDeniedError,
+    CallEndedError,
+    EffectNotFoundError,
+    TransientError,
+    UnreachableError,
+)
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.outbox_base import OutboxBase
+from outbox_core.tasks.sending.block import current_batch
+from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
+from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
+from outbox_core.tasks.sending.storing import enqueue_tasks
+from outbox_core.tasks.signals.delivering import CancelledRecipientError, delivery_call, send_signal
+from outbox_core.tasks.signals.entities import Signature, entity_delivery, entity_key, send_to_entity, target_of
+from outbox_core.tasks.sql.merged import followed
+from outbox_core.tasks.sql.rows import (
+    SqlSignal,
+    encode_calls,
+    encode_signal,
+    text_of_ordering_key,
+    text_of_signals,
+    text_of_unique_key,
+    texts_about,
+    texts_of_keys,
+)
+from outbox_core.tasks.sql.waiting_rows import awaiting_relay
+from outbox_core.tasks.threads import check_thread_lookup
+from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+
+    from outbox_core.engine.model.effect import Effect, NewTask
+
+
+class SignalMethods(OutboxBase):
+    """Sends signals."""
+
+    def signal(
+        self,
+        task_id: Id | Signature,
+        name: str,
+        value: object = None,
+        *,
+        signal_id: Id | None = None,
+        tenant: Id | None = None,
+        session: object = None,
+    ) -> bool | None:
+        """Send a JSON value to a task's `self.step.wait_for` or `receive`, now or in the current or given transaction.
+
+        ```python
+        result = fulfil.delay(17)
+        outbox.signal(result.id, "approved", "ada")
+        ```
+
+        A repeated `signal_id` adds nothing. `tenant` is needed if several have this task id, or for another named
+        tenant's chosen id. Raises EffectNotFoundError, or CallEndedError if the task has ended or closed its inbox.
+
+        The signature of a task with `unique_until="finished"` stands for its call, which is started if necessary.
+
+        Returns True if the task has this signal, False if a different one with its `signal_id` came first, and None if
+        that is unknown, as in a transaction. A task that signals a call which is being cancelled gets False.
+        """
+        return self._signal(target_of(task_id, tenant), name, value, signal_id, tenant, session=session)
+
+    def _signal(
+        self,
+        target: str | NewTask,
+        name: str,
+        value: object,
+        signal_id: Id | None,
+        tenant: Id | None,
+        *,
+        session: object = None,
+        is_question: bool = False,
+    ) -> bool | None:
+        runtime = self.runtime
+        if is_made_by_task():
+            identity = (target if isinstance(target, str) else unique_of(target).key, tenant, signal_id or value)
+            send = partial(
+                self._signal, target, name, value, signal_id, tenant, session=session, is_question=is_question
+            )
+            call = Outgoing[bool | None](f"the signal {name!r}", lambda: identity, send, lambda had: had, session)
+            return send_once(call)
+        may_repeat = signal_id is not None
+        signal_id = runtime.entropy.token() if signal_id is None else as_id(signal_id)
+        require_event_id(signal_id, "signal_id")
+        require_json(value, "the signal's value", runtime.limits.max_event_bytes)
+        text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
+        signal = Signal(signal_id, require_name(name, "a signal's name"), text, is_question=is_question)
+        tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
+        if isinstance(target, str):
+            check_thread_lookup(runtime.checks, target, tenant)
+        if is_replaying():
+            return None
+        within = transaction_of(session, self)
+        if within is None:
+            check_outside_transactions(self, [signal.name])
+        with self._limited_waits():
+            if not isinstance(target, str):
+                return self._signal_entity(target, signal, within, may_repeat=may_repeat)
+            return self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within)
+
+    def _signal_entity(self, call: NewTask, signal: Signal, within: object, *, may_repeat: bool) -> bool | None:
+        delivery = entity_delivery(call, signal, self.runtime.entropy.token())
+        rows = partial(encode_calls, [delivery])
+        if self._stored_in_sql(within, rows):
+            return None
+        is_in_sql = within is None and self._stored_behind_rows(texts_of_keys([call, delivery]), rows, can_wait=True)
+        if is_in_sql:
+            return None
+        effects = self.tenant(call.tenant_id).effects
+        if is_in_sql is None:
+            delivery = awaiting_relay(delivery)
+        elif within is None and not effects.count_in_key(entity_key(unique_of(call).key).name):
+            with suppress(CallEndedError):
+                return send_to_entity(self.store, self.runtime, call, signal, may_repeat=may_repeat)
+        enqueue_tasks(self.store, self.runtime, [delivery], within)
+        return None
+
+    def _store_signal(self, sent: SqlSignal, within: object) -> bool | None:
+        store_batched(sent.task_id)
+        if self._stored_in_sql(within, lambda: [encode_signal(sent)]):
+            return None
+        searched = tenants_to_search(sent.task_id, sent.tenant_id)
+        texts = list(dict.fromkeys(text for tenant_id in searched for text in texts_about(sent.task_id, tenant_id)))
+        if within is None and self._stored_behind_rows(texts, lambda: [encode_signal(sent)]):
+            return None
+        send = partial(send_signal, self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal, within)
+        try:
+            with suppress(EffectNotFoundError):
+                return send()
+            found = (find_unstored(self.store, self._rows_wait, sent.task_id, tenant_id) for tenant_id in searched)
+            unstored = next(filter(None, found), None)
+            # It may have been stored since the first read.
+            return send() if unstored is None else self._send_ahead(sent, unstored, within)
+        except CancelledRecipientError:
+            if current_attempt.get():
+                return False  # A called task that outlasts its cancelled caller must not fail.
+            raise
+        except EffectNotFoundError:
+            if within is None and isinstance(self._waiting_rows.error, UnreachableError):  # It may be there.
+                raise UnreachableError(str(self._waiting_rows.error)) from None
+            raise
+
+    def _send_ahead(self, sent: SqlSignal, unstored: Unstored, within: object) -> bool | None:
+        """Send a signal to a call that is not stored yet. Its delivery takes the same way as the call."""
+        first = unstored.first
+        delivery = delivery_call(first.tenant_id or current_tenant.get(), sent.task_id, first.queue, sent.signal)
+        batch, attempt = current_batch.get(), current_attempt.get()
+        match unstored.waits:
+            case Waits.IN_BLOCK if batch and batch.add_behind(delivery, within):
+                return None
+            case Waits.FOR_OUTCOME if attempt and attempt.capture(delivery):
+                return None
+            case Waits.FOR_RELAY if within is None:
+                if self._stored_behind_rows(
+                    texts_about(first.ids[0], first.tenant_id or None), lambda: [encode_signal(sent)]
+                ):
+                    return None
+                return send_signal(self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal)
+            case Waits.FOR_COMMIT | Waits.IN_CANVAS if within is not None:
+                enqueue_tasks(self.store, self.runtime, [delivery], within)
+                return None
+            case Waits.IN_CANVAS:
+                enqueue_tasks(self.store, self.runtime, [delivery])
+                return None
+            case Waits.AFTER_FAILURE:
+                raise CallEndedError(f"task {sent.task_id} was {unstored.waits}, so it takes no signals")
+            case _:
+                advice = "signal it in the same transaction, or later"
+                raise EffectNotFoundError(f"task {sent.task_id} is {unstored.waits}; {advice}")
+
+    def _has_unrelayed_signal(self, effect: Effect, unique_key: str, overdue: timedelta) -> bool:
+        """Return whether a signal for a task may wait for the relay. For a role that may not ask, none does.
+
+        A signal can have the id of a call that the relay has merged into the task. Such a task knows only that it has
+        other ids, so it waits for every row from before its timeout, which was `overdue` ago.
+        """
+        texts = [text_of_signals(effect.task_id)]
+        if unique_key:
+            texts += [text_of_ordering_key(entity_key(unique_key).name), text_of_unique_key(unique_key)]
+        waits = self._rows_wait(texts)
+        if waits is False and unique_key and self._has_sql_calls:
+            try:
+                has_other_ids = followed(self.store.results, effect.effect_id, effect.tenant_id) is not None
+                return has_other_ids and self._sql_calls.has_row_older_than(overdue)
+            except TransientError as error:  # The table may be missing, if the application has never used it.
+                return isinstance(error, UnreachableError)
+        if waits is not None:
+            return waits
+        if isinstance(self._waiting_rows.error, AccessDeniedError):
+            self._waiting_rows.report(self.runtime, "step.wait_for times out")
+            return False
+        self._waiting_rows.warn(self.runtime, "step.wait_for does not time out")
+        return True
+
+    async def asignal(
+        self,
+        task_id: Id | Signature,
+        name: str,
+        value: object = None,
+        *,
+        signal_id: Id | None = None,
+        tenant: Id | None = None,
+        session: object = None,
+    ) -> bool | None:
+        """Like `signal`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
+
+        def send(usable: object) -> bool | None:
+            return self.signal(task_id, name, value, signal_id=signal_id, tenant=tenant, session=usable)
+
+        return await self._in_thread(send, transaction_of(session, self))

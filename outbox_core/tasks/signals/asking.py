@@ -1,0 +1,229 @@
+"""`outbox.ask`: send a signal, and wait for the workflow's reply. All open asks of a process are read together."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Self
+
+from outbox_core.common.ids import Id, as_id, task_key
+from outbox_core.common.limits import as_duration
+from outbox_core.common.times import real_monotonic
+from outbox_core.engine.keys.unique import unique_of
+from outbox_core.engine.run.event_loop import in_event_loop
+from outbox_core.errors import (
+    AskRefusedError,
+    CallEndedError,
+    DefinitiveError,
+    EffectNotFoundError,
+    InvalidInputError,
+    NoReplyYetError,
+    TransientError,
+)
+from outbox_core.tasks import framework
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
+from outbox_core.tasks.sending.joining import transaction_of
+from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
+from outbox_core.tasks.signals.answer import Answer
+from outbox_core.tasks.signals.api import SignalMethods
+from outbox_core.tasks.signals.delivering import find_recipient
+from outbox_core.tasks.signals.entities import Signature, route_key, target_of
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+    from outbox_core.common.limits import Duration
+    from outbox_core.engine.workflows.steps import Recipient
+
+_FIRST_POLL_S = 0.01
+_LONGEST_POLL_S = 0.5
+_POLLS_PER_AGE = 4
+
+
+class AskMethods(SignalMethods):
+    """Sends signals that are answered."""
+
+    def ask(
+        self,
+        task_id: Id | Signature,
+        name: str,
+        value: object = None,
+        *,
+        timeout: Duration = 30,
+        signal_id: Id | None = None,
+        tenant: Id | None = None,
+    ) -> Any:
+        """Send a signal like `signal`, and return the value of `self.step.reply`.
+
+        Raises AskRefusedError, CallEndedError or NoReplyYetError. It cannot be used in a transaction.
+        """
+        with _Question(self, task_id, timeout, signal_id, tenant) as question:
+            if in_event_loop():
+                self._settle_in_test()  # If the test kit refuses this call, no signal has been sent.
+            answer = question.send(name, value)
+            if self._settle_in_test():
+                question.stop_waiting()
+            while not answer.reply:
+                with suppress(TransientError):
+                    answer.reply = question.look().result()
+                question.require_time()
+            return _value_of(answer.reply)
+
+    async def aask(
+        self,
+        task_id: Id | Signature,
+        name: str,
+        value: object = None,
+        *,
+        timeout: Duration = 30,  # noqa: ASYNC109 - its error says how to ask again
+        signal_id: Id | None = None,
+        tenant: Id | None = None,
+    ) -> Any:
+        """Like `ask`, without blocking the event loop. It occupies no thread."""
+        with _Question(self, task_id, timeout, signal_id, tenant) as question:
+            answer = await self._in_thread(lambda _session: question.send(name, value), None)
+            if await self._asettle_in_test():
+                question.stop_waiting()
+            while not answer.reply:
+                with suppress(TransientError):
+                    answer.reply = await asyncio.wrap_future(question.look())
+                question.require_time()
+            return _value_of(answer.reply)
+
+
+class _Question:
+    """The signal of one `ask`, and the reads of its reply. The end of its block completes the answer."""
+
+    def __init__(
+        self, outbox: AskMethods, whom: Id | Signature, timeout: Duration, signal_id: Id | None, tenant: Id | None
+    ) -> None:
+        if transaction_of(None, outbox) is not None or framework.current().has_open_block():
+            raise InvalidInputError("ask cannot be inside a transaction, because its signal would wait for the commit")
+        self._outbox = outbox
+        self._target = target = target_of(whom, tenant)
+        self._has_chosen_id = signal_id is not None
+        self._answer = Answer(outbox.runtime.entropy.token() if signal_id is None else as_id(signal_id))
+        self._has_signal: bool | None = None
+        self._tenant = None if tenant is None else as_id(tenant)
+        self._task_id = target if isinstance(target, str) else ""
+        """For an entity, the id in the signal's route. It is "" while the signal waits for an ending call."""
+        self._route = ""
+        if not isinstance(target, str):
+            self._tenant = target.tenant_id
+        self._timeout_s = as_duration(timeout, "timeout").total_seconds()
+        self._began_at = real_monotonic()
+        self._task: Recipient | None = None
+        self._has_failed = False
+        self._needs = Needs()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, DefinitiveError | AskRefusedError | NoReplyYetError):
+            self._answer.refusal = error
+        self._answer.has_ended = True
+
+    @property
+    def _signal_id(self) -> str:
+        return self._answer.signal_id
+
+    def send(self, name: str, value: object) -> Answer:
+        """Send the signal, or else fill in the answer that an earlier run of the workflow has recorded."""
+        outbox, target = self._outbox, self._target
+
+        def send_signal() -> Answer:
+            self._has_signal = outbox._signal(target, name, value, self._signal_id, self._tenant, is_question=True)  # noqa: SLF001 - not for applications
+            return self._answer
+
+        self._refuse_own_call()
+        whom = target if isinstance(target, str) else unique_of(target).key
+        identity = (whom, self._tenant, self._signal_id if self._has_chosen_id else ["ask", value])
+        if is_made_by_task():
+            send_once(Outgoing(f"the signal {name!r}", lambda: identity, send_signal, self._restore, None))
+        else:
+            send_signal()
+        if not isinstance(target, str):
+            self._route = route_key(target, self._signal_id)
+        task = self._task = self._find(Fetched(outbox.store.results))
+        if self._has_signal is False:
+            if task is not None and task.revoked and not task.has_signal:
+                raise CallEndedError(f"task {task.task_id} has been cancelled, so it takes no signals")
+            raise InvalidInputError(f"task {self._task_id} has had another signal with the id {self._signal_id!r}")
+        if task is not None:
+            self._needs.asked = {self._key(task)}
+        return self._answer
+
+    def _restore(self, recorded: list[str] | bool | None) -> Answer:  # noqa: FBT001 - a recorded value
+        if isinstance(recorded, list):
+            self._answer.signal_id, self._answer.reply = recorded
+        else:  # Release 0.9.0 has recorded only the result of `signal`.
+            self._has_signal = recorded
+        return self._answer
+
+    def _refuse_own_call(self) -> None:
+        attempt, target = current_attempt.get(), self._target
+        if attempt is None or self._tenant not in {None, attempt.run.effect.tenant_id}:
+            return
+        own = attempt.run.effect
+        task_id = target if isinstance(target, str) else attempt.run.store.effects.unique_task(unique_of(target).key)
+        if task_id == own.task_id:
+            raise InvalidInputError(f"task {own.name} cannot ask its own call, which could not reply while it waits")
+
+    def _find(self, fetched: Fetched) -> Recipient | None:
+        """Return the call, unless it is not known yet or cannot be read now."""
+        with suppress(EffectNotFoundError, TransientError):
+            if self._route and (route := fetched.values([self._route]).get(self._route)):
+                self._task_id = route.text
+            if self._task_id:
+                task = find_recipient(self._outbox.store, self._tenant, self._task_id, self._signal_id, None)
+                if task.holds_signal or not self._route:
+                    return task
+                self._task_id = ""
+        return None
+
+    def _key(self, task: Recipient) -> tuple[str, str]:
+        return task_key(task.tenant_id, task.task_id), self._signal_id
+
+    def look(self) -> Future[str]:
+        """Ask for the next read, which gives the stored reply, or "" if that may still come."""
+        age_s = real_monotonic() - self._began_at
+        pause_s = min(max(_FIRST_POLL_S, age_s / _POLLS_PER_AGE), _LONGEST_POLL_S, self._timeout_s - age_s)
+        return poller_of(self._outbox).submit(self._needs, self._read, pause_s)
+
+    def _read(self, fetched: Fetched) -> str:
+        task = self._task = self._task or self._find(fetched)
+        if task is None:
+            return ""
+        answer = fetched.answers([self._key(task)])[self._key(task)]
+        if answer.has_ended and not answer.reply:
+            ended = self._outbox.tenant(task.tenant_id).effects.recipient(task.task_id, signal_id=self._signal_id)
+            error = CallEndedError(f"task {task.task_id} has ended without replying")
+            error.was_delivered = (ended or task).has_signal
+            raise error
+        self._has_failed = answer.has_failed
+        return answer.reply
+
+    def stop_waiting(self) -> None:
+        """Look only once, because the test kit has run what is due, and no later reply can come."""
+        self._timeout_s = 0
+
+    def require_time(self) -> None:
+        """Raise NoReplyYetError if the timeout has passed without a reply."""
+        if not self._answer.reply and real_monotonic() - self._began_at >= self._timeout_s:
+            advice = f"to wait longer, ask again with signal_id={self._signal_id!r}"
+            whom = self._target if isinstance(self._target, str) else self._task_id or self._target.bot_id
+            state = "has failed, and replies only if it is retried" if self._has_failed else "has not replied yet"
+            error = NoReplyYetError(f"task {whom} {state}; {advice}")
+            error.task_id = self._task_id
+            error.signal_id = self._signal_id
+            raise error
+
+
+def _value_of(reply: str) -> Any:
+    message = json.loads(reply)
+    if message.get("is_error"):
+        raise AskRefusedError(message["args"][0])
+    return message["args"][0]

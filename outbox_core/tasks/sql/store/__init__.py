@@ -1,0 +1,1 @@
+"""The PostgreSQL tables of calls and of `run_once`'s receipts."""

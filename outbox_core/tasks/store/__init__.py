@@ -1,0 +1,1 @@
+"""The queries of tasks: their results, scans and ended calls."""

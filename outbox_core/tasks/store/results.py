@@ -1,0 +1,108 @@
+"""What the result backend reads and writes on MongoDB."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from pymongo import ReturnDocument
+
+from outbox_core.common.payload import stored_text
+from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.model.stored_values import StoredValue
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.results_codec import (
+    FORGET,
+    RESULTS,
+    TASK_FIELDS,
+    forget_filter,
+    tasks_filter,
+    value_document,
+)
+from outbox_core.engine.workflows.steps import Answer
+from outbox_core.engine.workflows.store.steps_codec import RECEIPT_FIELDS, entries_of, has_receipts, reply_key
+from outbox_core.tasks.states import NEVER_FINISHED
+from outbox_core.tasks.store.matches import MongoMatches
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+    from datetime import timedelta
+
+    from pymongo.database import Database
+
+
+class MongoResults:
+    """A `ResultStore` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+        self._latest = self._database.with_options(read_concern=LOCAL)
+        self._matches = MongoMatches(database)
+
+    def tasks(
+        self, task_ids: Sequence[str], tenant_id: str | None = None, *, latest: bool = False
+    ) -> Sequence[StoredEffect]:
+        database = self._latest if latest else self._database
+        query = tasks_filter(task_ids, tenant_id)
+        with translated():
+            found = database[EFFECTS].find(query, TASK_FIELDS, batch_size=len(task_ids) + 1)
+            tasks = list(map(StoredEffect, found))
+        missing = set(task_ids) - {task.task_id for task in tasks}
+        matches = self._matches.with_ids(missing, tenant_id, is_poll=True)
+        return tasks + [match for match in matches if match.state == State.FAILED or match.outcome in NEVER_FINISHED]
+
+    def forget(self, tenant_id: str, task_id: str) -> None:
+        with translated():
+            self._database[EFFECTS].update_many(forget_filter(tenant_id, task_id), FORGET, hint=BY_ID)
+
+    def values(self, keys: Sequence[str], *, latest: bool = False) -> Mapping[str, StoredValue]:
+        database = self._latest if latest else self._database
+        with translated():
+            found = database[RESULTS].find({"_id": {"$in": list(keys)}}, batch_size=len(keys) + 1)
+            readable = [one for one in found if isinstance(one.get("value"), str)]
+        return {one["_id"]: StoredValue(one["value"], stored_text(one, "run")) for one in readable}
+
+    def answers(self, asked: Collection[tuple[str, str]]) -> Mapping[tuple[str, str], Answer]:
+        is_asked = {"$in": ["$$this.v.reply_to", {"$literal": [signal_id for _effect_id, signal_id in asked]}]}
+        fields: dict[str, Any] = dict.fromkeys(("state", "outcome", "done_at", "revoked", "undone_by"), True)
+        fields |= dict.fromkeys(RECEIPT_FIELDS, True)
+        fields["replies"] = {"$filter": {"input": entries_of("steps"), "cond": is_asked}}
+        query = {"_id": {"$in": list({effect_id for effect_id, _signal_id in asked})}}
+        with translated():
+            tasks = list(self._database[EFFECTS].find(query, fields, hint=BY_ID, batch_size=len(asked) + 1))
+        replies = {(task["_id"], one["v"]["reply_to"]): one["v"]["value"] for task in tasks for one in task["replies"]}
+        with_receipts = {task["_id"] for task in tasks if has_receipts(task)}
+        if keys := {reply_key(*one): one for one in asked if one[0] in with_receipts}:
+            replies |= {keys[key]: value.text for key, value in self.values(list(keys)).items()}
+        may_reply = {task.effect_id for task in map(StoredEffect, tasks) if _may_reply(task)}
+        failed = {task["_id"] for task in tasks if task.get("state") == State.FAILED}
+        return {one: Answer(replies.get(one, ""), one[0] not in may_reply, one[0] in failed) for one in asked}
+
+    def put(self, key: str, text: str, keep: timedelta | None, run: str = "") -> None:
+        document = value_document(key, StoredValue(text, run), estimated_now(self._database), keep)
+        with translated():
+            self._database[RESULTS].replace_one({"_id": key}, document, upsert=True)
+
+    def swap(self, key: str, expected: str, text: str, keep: timedelta) -> str:
+        document = value_document(key, StoredValue(text, ""), estimated_now(self._database), keep)
+        fields: dict[str, Any] = {name: {"$literal": value} for name, value in document.items() if name != "_id"}
+        is_expected = {"$eq": [{"$ifNull": ["$value", {"$literal": expected}]}, {"$literal": expected}]}
+        fields["value"] = {"$cond": [is_expected, fields["value"], "$value"]}
+        with translated():
+            stored = self._database[RESULTS].find_one_and_update(
+                {"_id": key}, [{"$set": fields}], upsert=True, return_document=ReturnDocument.AFTER
+            )
+        return stored_text(stored or {}, "value")
+
+    def delete(self, key: str) -> None:
+        with translated():
+            self._database[RESULTS].delete_one({"_id": key})
+
+
+def _may_reply(task: StoredEffect) -> bool:
+    """A failed task may be retried, and a revoked one still finishes the step that it is running."""
+    is_open = (task.state != State.DONE or task.is_continued) and not task.undone_by
+    return is_open and (task.state == State.CLAIMED or not task.is_revoked)

@@ -1,0 +1,1 @@
+"""Encode, hash and restore the values and errors that calls and steps store."""

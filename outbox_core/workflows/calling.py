@@ -1,0 +1,160 @@
+"""`step.call`: start a signature's tasks together with the step, and wait for them. `calls.py` builds those tasks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from outbox_core.common.ids import as_id
+from outbox_core.common.reused_ids import STARTED_BY, keeps_dropped
+from outbox_core.engine.model.causes import current_cause
+from outbox_core.engine.model.effect import id_taken
+from outbox_core.engine.model.outcomes import Postponed, Suspended
+from outbox_core.engine.run.running import assigned, current_tenant
+from outbox_core.engine.workflows.chords import task_ids
+from outbox_core.engine.workflows.steps import StepKind, Wait, wait_target
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.canvas.signatures import walk
+from outbox_core.tasks.results import task_results
+from outbox_core.tasks.sending.watches import watch_of
+from outbox_core.tasks.task import outbox_of
+from outbox_core.workflows.call_retries import restart_call
+from outbox_core.workflows.calls import build_call, is_empty, require_durable, start_call
+from outbox_core.workflows.eager import EagerLog
+from outbox_core.workflows.outcomes import eager_outcomes, eager_result, encode_outcomes
+from outbox_core.workflows.transactions import transact
+from outbox_core.workflows.waits import FOREVER
+
+if TYPE_CHECKING:
+    from outbox_core.engine.workflows.steps import StoredStep
+    from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.workflows.log import StepLog
+
+_RETRIED_MEMBER_CHECK = timedelta(seconds=5)
+
+
+def call(log: StepLog | EagerLog, step: StoredStep, signature: Any, *, propagate: bool) -> Any:
+    """Return the result of a signature. Without `propagate`, the errors of its tasks take their results' places."""
+    require_durable(log.task.app, signature)
+    if not isinstance(propagate, bool):
+        raise InvalidInputError(f"step {step.label!r}: propagate must be True or False, not {propagate!r:.80}")
+    if step.kind is StepKind.START:
+        return _start_alone(log, step, signature, propagate=propagate)
+    if isinstance(log, EagerLog):
+        with log.running(step):
+            return log.result(log.with_value(step, eager_result(signature))) if propagate else eager_outcomes(signature)
+    if signature.options.get("undo") is not None:
+        log.retries.undone_calls.add(step.key)
+    if step.key not in log.table.steps:
+        log.output.require_stored()  # The next run would not know that this run's output was refused.
+        step = _start(log, step, signature)
+    if not step.has_result:
+        log.suspend(step, log.now() + FOREVER)
+    if step.error and not step.caught and not propagate:
+        step = _record_outcomes(log, step)
+    return log.result(step)
+
+
+def _start_alone(log: StepLog | EagerLog, step: StoredStep, signature: Any, *, propagate: bool) -> Any:
+    """Commit an independent call together with its step, and return its id."""
+    if not propagate:
+        raise InvalidInputError(f"step {step.label!r}: propagate has no meaning with wait=False")
+    if isinstance(log, EagerLog):
+        with log.running(step):
+            return signature.clone().apply().id
+    if not step.has_result:
+        send = partial(_send_alone, log, step, signature)
+        step = transact(
+            log, step, lambda opened: log.with_value(step, send(opened)), is_quick=not signature.subtask_type
+        )
+    return log.result(step)
+
+
+def _send_alone(log: StepLog, step: StoredStep, signature: Any, opened: OutboxTransaction) -> Any:
+    """Store an independent call, and return its id. Raises InvalidInputError if its id keeps it from running.
+
+    An unfinished call with equal arguments does the same work. A step that an operator repeats finds its own call.
+    """
+    if not any("task_id" in one["options"] for one in walk(signature)):
+        return signature.clone().apply_async().id
+    own_key = log.task.step.idempotency_key
+    with assigned(current_cause, {**current_cause.get(), STARTED_BY: own_key}), assigned(keeps_dropped, False):
+        result = signature.clone().apply_async()
+    for one in task_results(result):
+        watched = watch_of(one)
+        if not (watched.is_duplicate or hasattr(one, "outbox_tenant")):
+            continue
+        effects = outbox_of(log.task).tenant(getattr(one, "outbox_tenant", current_tenant.get())).effects
+        for stored in effects.relatives([as_id(one.id)], opened.transaction, with_message=True):
+            is_live = (stored.is_unfinished or stored.is_continued) and not stored.is_revoked
+            if (watched.error or not is_live) and stored.trace_entry(STARTED_BY) != own_key:
+                raise InvalidInputError(
+                    f"step {step.label!r} cannot start task {stored.name}, because {id_taken(one.id)}; remove the "
+                    'task_id, and to run one call at a time, give the task a unique_key and unique_until="finished"'
+                )
+    return result.id
+
+
+def _start(log: StepLog, step: StoredStep, signature: Any) -> StoredStep:
+    """Store a signature's tasks, or run the failed ones again, together with the step that waits for them."""
+    if is_empty(signature):
+        return log.writer.record(replace(log.with_value(step, []), group_size=0))
+
+    failed = log.table.set_aside.get(step.key)
+    if failed is None and _may_suspend_with(log, signature):
+        _suspend_with_call(log, step, signature)
+
+    def body(transaction: OutboxTransaction) -> StoredStep:
+        if failed is not None and failed.chord_id:
+            replay = "" if failed.replay == log.table.workflow.replay else log.table.workflow.replay
+            if restarted := restart_call(log.run, failed, signature, transaction, replay):
+                return restarted
+        waiting = start_call(log.task, log.run, step, signature)
+        log.writer.require_room(waiting)
+        return waiting
+
+    return transact(log, step, body, is_quick=not signature.subtask_type)
+
+
+def _may_suspend_with(log: StepLog, signature: Any) -> bool:
+    """Return whether a call can be stored with the run's outcome: it has a new id, and the run ends at once."""
+    is_new_task = not signature.subtask_type and "task_id" not in signature.options
+    return is_new_task and log.table.path.is_waiting_alone and current_tenant.get() == log.run.effect.tenant_id
+
+
+def _suspend_with_call(log: StepLog, step: StoredStep, signature: Any) -> NoReturn:
+    """End the run. Its outcome stores the step and the called task, which this worker can then start at once."""
+    run = log.run
+    log.before_work()
+    with log.running(step):
+        waiting, calls = build_call(log.task, run, step, signature)
+        log.writer.require_room(waiting)
+    if chunks := [chunk for one in calls for chunk in one.chunks]:
+        log.writer.patiently(partial(run.store.effects.store_chunks, chunks))
+    with log.gate.lock:
+        target = wait_target(step.kind, step.name)
+        new_step = (log.table.position_of(waiting.key), waiting)
+        if log.gate.stopped is None:
+            run.follow_ons += [replace(one, chunks=()) for one in calls]
+        log.gate.stop(Suspended(Wait(target, run.now() + FOREVER, log.table.workflow.received, new_step=new_step)))
+
+
+def _record_outcomes(log: StepLog, step: StoredStep) -> StoredStep:
+    """Replace a call's error by each task's result or error."""
+    run, writer = log.run, log.writer
+    chord = writer.patiently(partial(run.store.effects.chord, step.chord_id))
+    if chord is None:
+        raise InvalidInputError(f"step {step.label!r}: the results of its tasks have expired; retry with --from-start")
+    if not chord.parts.keys() >= set(task_ids(chord.shape)):  # An operator has retried one of them meanwhile.
+        log.gate.stop(Postponed(_RETRIED_MEMBER_CHECK, f"a task of step {step.label!r} is being retried"))
+    encode = partial(encode_outcomes, log.task.app, log.task.serializer, step, chord, run.effect.tenant_id)
+    value, chunks = writer.patiently(encode)
+    # It keeps the ids of the tasks that may have failed, because those are undone with their caller.
+    children = tuple(one for one in step.children if one not in chord.parts or not chord.parts[one].succeeded)
+    ended = replace(step.with_call_value(value), error="", children=children)
+    writer.require_room(ended, freed=step.size)
+    if chunks:
+        writer.store_chunks(chunks)
+    return writer.record(ended)

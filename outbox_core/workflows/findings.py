@@ -1,0 +1,48 @@
+"""Fail or report the checks that a run's steps have not passed; see `common/check_catalogue.py`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.checks import Finding
+from outbox_core.errors import StrictModeError
+
+if TYPE_CHECKING:
+    from outbox_core.common.check_catalogue import Check
+    from outbox_core.tasks.claimed import ClaimedTask
+    from outbox_core.workflows.gate import RunGate
+
+
+class Findings:
+    """Applies the app's checks to one call."""
+
+    def __init__(self, task: Any, run: ClaimedTask, gate: RunGate) -> None:
+        self._task = task
+        self._task_id = run.effect.task_id
+        self._checks = run.runtime.checks
+        self._gate = gate
+
+    def allows(self, check: Check) -> bool:
+        """Return whether the app exempts the task from a check."""
+        return self._checks.allows(check, self._task.name)
+
+    def fail(self, check: Check, detail: str) -> None:
+        """Raise StrictModeError, which fails the task even if the task catches it, unless the app allows the check."""
+        name = self._task.name
+        gate = self._gate
+        try:
+            self._checks.fail(check, name, f"task {name}: {detail}", example=self._task_id)
+        except StrictModeError as error:
+            if gate.stopped is None or gate.is_waiting:  # Any other stop is not the task's doing.
+                gate.refusal = gate.refusal or error
+            raise
+
+    def report(self, check: Check, what: str, *, fails: bool = False) -> None:
+        """Warn about what the task has done. If it `fails`, also fail the task, unless the app allows the check."""
+        name = self._task.name
+        finding = Finding(check, name, f"task {name} {what}")
+        self._checks.report(check, name, finding.detail, example=self._task_id, function=self._task.run)
+        if fails and not self.allows(check):
+            error = StrictModeError(str(finding))
+            error.key = finding.key
+            raise self._gate.refuse(error)

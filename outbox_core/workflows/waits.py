@@ -1,0 +1,141 @@
+"""`step.sleep`, `wait_for` and `receive`. A wait that cannot end yet is stored, and suspends the task.
+
+`step.call` also waits; see `calling.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from outbox_core.common.limits import as_duration
+from outbox_core.engine.workflows.steps import StepKind
+from outbox_core.errors import StepTimeoutError
+from outbox_core.tasks.signals.delivering import undelivered_signals
+from outbox_core.tasks.signals.entities import entity_key
+from outbox_core.tasks.signals.model import Signal
+from outbox_core.workflows.eager import EagerLog
+
+if TYPE_CHECKING:
+    from outbox_core.common.limits import Duration
+    from outbox_core.engine.workflows.steps import StoredStep
+    from outbox_core.workflows.log import StepLog
+
+FOREVER = timedelta(days=36_500)
+_DELIVERY_CHECK = timedelta(seconds=1)
+
+
+def sleep(log: StepLog | EagerLog, step: StoredStep, duration: Duration | datetime) -> None:
+    """End the run until the sleep is over. An eager call skips it, as Celery skips its countdown."""
+    if step.until is None:
+        step = _begin(log, replace(step, until=_moment(step, duration)))
+    if not isinstance(log, EagerLog) and step.until and step.until > log.now():
+        log.suspend(step, step.until)
+
+
+def wait_for(log: StepLog | EagerLog, step: StoredStep, timeout: Duration | datetime | None) -> Any:
+    """Return the value of the next signal of the step's name, even a late one, or raise StepTimeoutError."""
+    if not step.has_result:
+        step = _await_signal(log, step, (step.name,), timeout, takes_late=True)
+    if step.has_result:
+        return log.result(step)
+    if step.key not in log.table.steps:
+        step = _begin(log, step)
+    with log.running(step):
+        raise StepTimeoutError(f"no signal {step.name!r} arrived in time")
+
+
+def receive(
+    log: StepLog | EagerLog,
+    step: StoredStep,
+    names: tuple[str, ...],
+    timeout: Duration | datetime | None,
+    *,
+    close: bool,
+) -> Signal | None:
+    """Return the oldest signal with one of the names, or None. With `close`, a late one counts, or it would be lost."""
+    if not step.has_result:
+        step = _await_signal(log, step, names, timeout, takes_late=close)
+    if not (step.has_result or isinstance(log, EagerLog)):
+        closes = close and not log.table.has_closed_inbox
+        ended = replace(log.with_value(step, None), closes=closes)
+        if not closes:
+            log.writer.record(ended)
+        elif not log.writer.close_inbox(ended):
+            _suspend(log, step, names, log.now())
+    signal = log.table.workflow.signal_of(step)
+    return None if signal is None else Signal(signal.name, json.loads(signal.value), signal.signal_id, signal.at)
+
+
+def _await_signal(
+    log: StepLog | EagerLog,
+    step: StoredStep,
+    names: tuple[str, ...],
+    timeout: Duration | datetime | None,
+    *,
+    takes_late: bool,
+) -> StoredStep:
+    """Return a wait as ended by a signal, or without a result if its time is over. Otherwise end the run."""
+    is_new = step.key not in log.table.steps
+    if is_new and timeout is not None:
+        step = replace(step, until=_moment(step, timeout))
+    if isinstance(log, EagerLog):
+        return step
+    step = replace(step, signal_names=())
+    # A wait whose time is counted from now, or that only looks, takes every signal that its run can see.
+    has_deadline = not takes_late and (isinstance(timeout, datetime) or not (is_new or step.until == step.began))
+    if taken := log.table.take_signal(step, names, step.until if has_deadline else None):
+        log.writer.require_room(taken)
+        return log.writer.record(taken)
+    now = log.now()
+    if log.table.has_closed_inbox:
+        return replace(step, until=min(step.until or now, now))
+    if step.until is None or step.until > now:
+        _suspend(log, step, names, step.until or now + FOREVER)
+    if _may_have_unseen_signal(log, now - step.until):
+        _suspend(log, step, names, now + _DELIVERY_CHECK)
+    return step
+
+
+def _suspend(log: StepLog, step: StoredStep, names: tuple[str, ...], until: datetime) -> NoReturn:
+    stored = log.table.steps.get(step.key)
+    step = replace(step, signal_names=names if step.kind is StepKind.RECEIVE else ())
+    if stored is None or stored.signal_names != step.signal_names:
+        _begin(log, step)
+    log.suspend(step, until)
+
+
+def _begin(log: StepLog | EagerLog, step: StoredStep) -> StoredStep:
+    """Store a new wait with its end, so that later runs do not start it again."""
+    if isinstance(log, EagerLog):
+        log.table.note_stored(step)
+        return step
+    log.output.require_stored()  # The next run would not know that this run's output was refused.
+    return log.writer.record(step)
+
+
+def _may_have_unseen_signal(log: StepLog, overdue: timedelta) -> bool:
+    """Look for a signal that may have been in time, in the order in which one passes through these places."""
+    store = log.run.store
+    task_id = log.run.effect.task_id
+    key = log.run.call.unique_key
+    of_entity = [entity_key(key).name] if key else []
+    if log.task.app.outbox._has_unrelayed_signal(log.run.effect, key, overdue):  # noqa: SLF001 - not for applications
+        return True
+    if log.writer.patiently(lambda: undelivered_signals(store, task_id, *of_entity)):
+        return True
+    current = log.writer.patiently(lambda: store.effects.recipient(task_id))
+    return current is not None and current.received != log.table.workflow.received
+
+
+def _moment(step: StoredStep, given: Duration | datetime) -> datetime:
+    """As in Celery, a time without a zone is in UTC."""
+    if isinstance(given, datetime):
+        return given.astimezone(UTC) if given.tzinfo else given.replace(tzinfo=UTC)
+    if isinstance(given, timedelta) and given < timedelta(0):
+        return step.at
+    if isinstance(given, int | float) and given < 0:
+        return step.at
+    return step.at + as_duration(given, f"step {step.label!r}")
