@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping
     from datetime import datetime
-
-    from outbox_core.common.transactions import Transaction
 
 
 CARD_TYPE = "card"
@@ -188,59 +186,3 @@ def without_labels(card: Card, consumed: Iterable[str]) -> Card | None:
     if not wanted <= carried:
         return None
     return replace(card, labels=tuple(label for label in card.labels if label.casefold() not in wanted))
-
-
-class BoardStore(Protocol):
-    """Every call may raise TransientError."""
-
-    def get(self, board_id: str, transaction: Transaction | None = None) -> Board:
-        """Return the board, or raise BoardNotFoundError."""
-
-    def put(self, board: Board, transaction: Transaction) -> Board:
-        """Store the board and return it with the next version.
-
-        Raises ContentionError if the stored version differs from `board.version`.
-        """
-
-    def all(self) -> Sequence[Board]:
-        """Return every board, by id."""
-
-    def bindings(self, board_ids: Iterable[str]) -> Mapping[str, Binding | str]:
-        """Return each board's binding or decoding error, in one read.
-
-        Unbound and unknown boards are omitted. A damaged board does not affect the others.
-        """
-
-
-class CardStore(Protocol):
-    """Every call may raise TransientError."""
-
-    def standing(self, card_ids: Iterable[str]) -> frozenset[str]:
-        """Return the ids of cards that exist and are not deleted, in one majority read."""
-
-    def deletions(self, card_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, datetime]:
-        """Return `deleted_at` for each deleted card, in one majority read or within the transaction."""
-
-    def live(self, *, after: str = "", limit: int = 1_000) -> Sequence[Card]:
-        """Return cards that are not deleted, including archived ones, in id order after `after`."""
-
-    def get(self, card_id: str, transaction: Transaction | None = None) -> Card:
-        """Return the card, even if deleted, or raise CardNotFoundError."""
-
-    def linked(self, link: str) -> Card | None:
-        """Return the last changed card with this external link, even if deleted, or None. Uses a majority read.
-
-        A forge gives a pull request two ids but only one link.
-        """
-
-    def in_column(self, board_id: str, column: str, transaction: Transaction, limit: int) -> Sequence[Card]:
-        """Return up to `limit` cards in a column, including archived but not deleted ones."""
-
-    def listed(self, board_id: str, *, after: str = "", limit: int = 100) -> Sequence[Card]:
-        """Return a board's cards that are neither deleted nor archived, in id order after `after`."""
-
-    def put(self, card: Card, transaction: Transaction) -> Card:
-        """Store the card and return it with the next version.
-
-        Raises ContentionError if the stored version differs from `card.version`.
-        """

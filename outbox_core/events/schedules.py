@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.cron import cron_times
 from outbox_core.common.ids import join_key, require_id
@@ -18,7 +18,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import NewEvent
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
 REPEATS_UNTIL = "repeats_until"
 """The field with the end of the times that a schedule passes a second time, after the server's clock has gone back."""
@@ -72,22 +72,3 @@ class Schedule:
             data=self.data,
             occurred_at=at,
         )
-
-
-class ScheduleStore(Protocol):
-    """Documents are as in schema/README.md, and may be damaged. Every call may raise TransientError."""
-
-    def find(self, tenant_id: str, schedule_id: str | None = None) -> Sequence[Mapping[str, Any]]:
-        """Return a tenant's schedules by id, or only the named one."""
-
-    def due(self, limit: int) -> Sequence[Mapping[str, Any]]:
-        """Return the schedules whose `check_at` has passed, oldest first, with the server time as `now`."""
-
-    def add(self, document: Mapping[str, Any]) -> bool:
-        """Insert a schedule. Returns False if its id is taken."""
-
-    def update(self, read: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
-        """Set fields of a schedule. Returns False if it no longer has the `revision` that was read."""
-
-    def remove(self, tenant_id: str, schedule_id: str) -> bool:
-        """Delete a schedule, and return whether it existed."""

@@ -19,15 +19,15 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 _PAGE = 100
 _RECHECK = timedelta(minutes=1)
 _log = logging.getLogger("outbox.schedules")
 
 
-def save_schedule(store: Store, runtime: Runtime, wanted: Schedule) -> Schedule:
+def save_schedule(store: MongoStore, runtime: Runtime, wanted: Schedule) -> Schedule:
     """Create or replace a schedule, and return it with its next occurrence. Retries after a concurrent write."""
     while True:
         stored = next(iter(store.schedules.find(wanted.tenant_id, wanted.schedule_id)), {})
@@ -42,7 +42,7 @@ def save_schedule(store: Store, runtime: Runtime, wanted: Schedule) -> Schedule:
             return schedule
 
 
-def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> int:
+def fire_schedules(store: MongoStore, runtime: Runtime, *, strict: bool = False) -> int:
     """Fire due schedules for up to half a sweep interval, and return how many advanced.
 
     One that fails is postponed, or with `strict` raises OutboxError.
@@ -62,7 +62,7 @@ def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> i
     return advanced
 
 
-def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any]) -> dict[str, Any]:
+def _fire_or_postpone(store: MongoStore, runtime: Runtime, stored: Mapping[str, Any]) -> dict[str, Any]:
     now = stored["now"]
     revision = runtime.entropy.token()
     try:
@@ -86,7 +86,7 @@ def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any])
 
 
 def _fire(
-    store: Store, runtime: Runtime, schedule: Schedule, now: datetime, repeats_until: datetime | None
+    store: MongoStore, runtime: Runtime, schedule: Schedule, now: datetime, repeats_until: datetime | None
 ) -> Schedule:
     at = schedule.next_at
     earliest = now - runtime.limits.schedule_grace

@@ -32,7 +32,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.events.model import Event, NewEvent
-    from outbox_core.events.store.model import Allocation, StagedEvent, StagedEventStore
+    from outbox_core.events.store.model import Allocation, StagedEvent
+    from outbox_core.events.store.staged import MongoStagedEvents
     from outbox_core.feature_runtime import Runtime
     from outbox_core.store import Stores, TenantStore
 
@@ -96,7 +97,7 @@ def relay_tenant(store: TenantStore, runtime: Runtime) -> None:
 class EventRelay:
     """Moves the staged events of the tenants of one store handle."""
 
-    def __init__(self, staged: StagedEventStore, stores: Stores, runtime: Runtime) -> None:
+    def __init__(self, staged: MongoStagedEvents, stores: Stores, runtime: Runtime) -> None:
         self._staged = staged
         self._stores = stores
         self._runtime = runtime

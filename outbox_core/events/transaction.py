@@ -46,9 +46,10 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.model import NewEvent, TenantEvent
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
 
 
 _T = TypeVar("_T")
@@ -209,7 +210,7 @@ def open_transaction(store: TenantStore, runtime: Runtime) -> Iterator[OutboxTra
             yield transaction
 
 
-def store_events(store: Store, runtime: Runtime, events: Sequence[TenantEvent], within: object) -> None:
+def store_events(store: MongoStore, runtime: Runtime, events: Sequence[TenantEvent], within: object) -> None:
     """Store published events. `within` is an OutboxTransaction, a MongoDB session or None."""
     by_tenant: dict[str, list[NewEvent]] = defaultdict(list)
     for one in events:

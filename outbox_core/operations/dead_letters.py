@@ -49,10 +49,10 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.dead_letters import DeadLetter, LetterGroup, LetterPosition
     from outbox_core.engine.model.operator_request import OperatorRequest
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import DeliveryLetter
     from outbox_core.observers.store.protocols import LifecycleStore
-    from outbox_core.store import Store
 
 
 _TENANT_PAGE = 100
@@ -70,7 +70,7 @@ _DEAD_LETTER_EDGES = frozenset(edge.name for edge in EDGES if edge.target is Sta
 class BothDatabases:
     """Presents the dead letters of two databases as those of one."""
 
-    effects: Store
+    effects: MongoStore
     lifecycle: LifecycleDatabase
 
     @property
@@ -266,7 +266,7 @@ class DeadLetters:
             yield RetryReview(reader.store.tenant(row.tenant_id), row, request.despite)
 
     def _task_reader(self) -> TaskReader:
-        store = cast("Store", self._store.effects if isinstance(self._store, BothDatabases) else self._store)
+        store = cast("MongoStore", self._store.effects if isinstance(self._store, BothDatabases) else self._store)
         return TaskReader(store, self._runtime, None, ())
 
     def _scan_of_workflows(self) -> TaskScan | None:

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import RunRecord
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.pauses.scopes import Pause, Scope
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import Store
 
 _ANSWER = re.compile(r"https?://\S+ answered (\d{3})\b")
 
@@ -84,7 +84,7 @@ def _origin(url: str) -> str:
     return f"{parts.scheme}://{host}{port}"
 
 
-def subscription_detail(store: Store, tenant_id: str, sub_id: str, limit: int) -> SubscriptionDetail:
+def subscription_detail(store: MongoStore, tenant_id: str, sub_id: str, limit: int) -> SubscriptionDetail:
     """Read a subscription and up to `limit` deliveries. Raises SubscriptionNotFoundError or InvalidInputError."""
     require_id(sub_id, "subscription id")
     one_tenant = None if tenant_id == ALL_TENANTS else tenant_id

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.quotas import Quota
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.engine.telemetry.task_runs import RecentRuns
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
     from outbox_core.telemetry.metrics import Overview
 
 _MINUTES = 15
@@ -43,7 +43,7 @@ _MOST_STARTS_PER_S = 1e9
 """It keeps the estimate finite if a cost is almost 0."""
 
 
-def wanted_processes(store: Store, runtime: Runtime, now: datetime, default_queue: str) -> Counter[str]:
+def wanted_processes(store: MongoStore, runtime: Runtime, now: datetime, default_queue: str) -> Counter[str]:
     """Count what runs, and what could start within its limits. A batch needs one process.
 
     Parked calls count once for each key that is due. The work of `default_queue` counts under "". So do due schedules,
@@ -64,7 +64,7 @@ def wanted_processes(store: Store, runtime: Runtime, now: datetime, default_queu
 class _Work:
     """The running and the due work, with the holds, overrides and costs that apply to it."""
 
-    def __init__(self, store: Store, quotas: Mapping[str, tuple[Quota, ...]], now: datetime) -> None:
+    def __init__(self, store: MongoStore, quotas: Mapping[str, tuple[Quota, ...]], now: datetime) -> None:
         self._store = store
         self._quotas = quotas
         self.now = now
@@ -155,7 +155,7 @@ class _Estimate:
     """Adds up the processes of each queue. Work that is added earlier uses up the limits that later work shares."""
 
     def __init__(
-        self, store: Store, runtime: Runtime, workers: Sequence[Worker], work: _Work, default_queue: str
+        self, store: MongoStore, runtime: Runtime, workers: Sequence[Worker], work: _Work, default_queue: str
     ) -> None:
         self._store = store
         self._work = work

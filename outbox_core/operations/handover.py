@@ -40,10 +40,11 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.retiring import Handover
 
 _PAGE = 200
@@ -54,7 +55,7 @@ _log = logging.getLogger("outbox.subscriptions")
 class Handovers:
     """One transaction cancels an event's former work and gives it to the successors, so that only one side can run."""
 
-    def __init__(self, store: Store, runtime: Runtime) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
         self._cursors: dict[str, str] = {}

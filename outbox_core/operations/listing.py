@@ -32,8 +32,9 @@ from outbox_core.tasks.store.effects.model import MAX_SCANNED, EffectPage
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.model import LogEntry
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
 
     _EffectsBySeq = Mapping[int, Sequence[StoredEffect]]
 
@@ -169,7 +170,7 @@ class StateRange:
     the listings by time. A listing's *head* is its first effect in the range.
     """
 
-    def __init__(self, store: Store, state: State, since: datetime | None, until: datetime | None) -> None:
+    def __init__(self, store: MongoStore, state: State, since: datetime | None, until: datetime | None) -> None:
         self._store = store
         self._state = state
         self._sign = -1 if state in FINISHED_AT else 1

@@ -11,7 +11,7 @@ from outbox_core.operations.health.write_refusals import advice_on_workers
 from outbox_core.telemetry.metrics import RelayBacklog
 
 if TYPE_CHECKING:
-    from outbox_core.operations.health.write_refusals import WriteProbe
+    from outbox_core.operations.health.store.write_probe import MongoWriteProbe
     from outbox_core.tasks.sql.rows import SqlCalls
 
 LATE = timedelta(seconds=10)
@@ -42,7 +42,7 @@ def backlog_text(backlog: RelayBacklog) -> str:
     return f"{backlog.rows:,} calls wait in PostgreSQL for the relay, and the first is {span(backlog.oldest)} old"
 
 
-def backlog_notice(backlog: RelayBacklog, probe: WriteProbe) -> str:
+def backlog_notice(backlog: RelayBacklog, probe: MongoWriteProbe) -> str:
     """Describe the backlog in sentences, with the remedy if it is old."""
     clauses = [backlog_text(backlog)]
     if backlog.oldest >= LATE:

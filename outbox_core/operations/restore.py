@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.hints import Hints
 from outbox_core.errors import TransientError
@@ -17,30 +17,19 @@ from outbox_core.tasks.periodic.syncing import MAX_ENTRIES
 from outbox_core.tasks.sending.staged_calls import relay_staged
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from outbox_core.engine.model.operator_request import OperatorRequest
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.operations.health.store.deployment import MongoRestore
+    from outbox_core.store import TenantStore
 
 _MAX_STALLS = 50
 _MOMENT = timedelta(milliseconds=1)
 
 
-class RestoreWriter(Protocol):
-    """The database writes of a restore. Every call may raise TransientError."""
-
-    def tenants(self) -> Iterable[str]:
-        """Return every tenant with stored work or numbers, even if its counters are missing."""
-
-    def lift_counters(self, tenant_id: str) -> int:
-        """Raise each counter to the highest number in use, and return how many were lower."""
-
-    def quarantine(self, tenant_id: str, request: OperatorRequest) -> int:
-        """Audit the restore, dead-letter and count the unfinished effects, except revoked tasks without undos."""
-
-
-def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, request: OperatorRequest) -> Counter[str]:
+def declare_restore(
+    store: MongoStore, writer: MongoRestore, runtime: Runtime, request: OperatorRequest
+) -> Counter[str]:
     """Return the numbers of lifted `counters`, held `effects` and `consumers` that must reconcile.
 
     Missed occurrences and undrained events first become effects, so that they are reviewed like the others.
@@ -64,7 +53,7 @@ def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, reque
     return counts
 
 
-def _fire_task_schedules(store: Store, runtime: Runtime) -> None:
+def _fire_task_schedules(store: MongoStore, runtime: Runtime) -> None:
     """Pause the entries whose calls only a worker can compute, because their last occurrence may have run."""
     for app in store.task_schedules.earliest():
         Firing(store, runtime, Entries(app), all_entries=True).fire_all()
@@ -73,7 +62,7 @@ def _fire_task_schedules(store: Store, runtime: Runtime) -> None:
                 write(store, runtime, read, replace(schedule, paused="by outbox: the database was restored"))
 
 
-def _relay(store: Store, runtime: Runtime, tenant: TenantStore) -> None:
+def _relay(store: MongoStore, runtime: Runtime, tenant: TenantStore) -> None:
     """Complete the tenant's staged work, so that its events are drained and its unique calls are merged."""
     while staged := tenant.effects.unblock().staged:
         relay_staged(store, runtime, staged, is_retry=True)

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import Unique
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.model.workers import Worker, WorkerStore
+    from outbox_core.engine.model.workers import Worker
+    from outbox_core.engine.store.workers import MongoWorkers
     from outbox_core.running.handler import Handler
     from outbox_core.tasks.claimed import ClaimedTask
     from outbox_core.tasks.task import DurableTask
@@ -34,7 +35,7 @@ _DEFAULTS = UniqueOptions()
 class KeyGiver:
     """Gives their keys to the calls by name of the tasks in `names`, on behalf of a claimed call."""
 
-    def __init__(self, run: ClaimedTask, workers: WorkerStore, names: set[str]) -> None:
+    def __init__(self, run: ClaimedTask, workers: MongoWorkers, names: set[str]) -> None:
         self._run = run
         self._workers = _reports(workers)
         self._names = names
@@ -111,7 +112,7 @@ def give_tags(task: DurableTask, run: ClaimedTask) -> None:
     effects.release(run.claim, own_ids)  # A call that was revoked meanwhile is still claimed.
 
 
-def _reports(workers: WorkerStore) -> Sequence[Worker]:
+def _reports(workers: MongoWorkers) -> Sequence[Worker]:
     """The cache of `recent` can lack a worker that has just started, whose running calls would lose their claims."""
     from outbox_core.engine.model.workers import CODE_FIELDS  # noqa: PLC0415 - a sender does not need it
 

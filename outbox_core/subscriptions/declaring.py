@@ -30,9 +30,9 @@ from outbox_core.subscriptions.versions import declared_by, reporting, versions_
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.subscriptions import Route, Subscription
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 IN_USE = (DeclarationState.WAITING, DeclarationState.ACTIVE)
 
@@ -48,7 +48,7 @@ _ID_IS_TAKEN = (
 _log = logging.getLogger("outbox.subscriptions")
 
 
-def subscriptions_of(store: Store, tenant_id: str) -> list[Subscription]:
+def subscriptions_of(store: MongoStore, tenant_id: str) -> list[Subscription]:
     """Return the subscriptions that apply to a tenant or, for ALL_TENANTS, the declared and shared ones."""
     own = None if tenant_id == ALL_TENANTS else store.tenant(tenant_id).subscriptions.all()
     of_all = [one.subscription for one in store.declarations.all().values() if one.state in IN_USE]
@@ -58,7 +58,7 @@ def subscriptions_of(store: Store, tenant_id: str) -> list[Subscription]:
     return of_all if own is None else with_all_tenants(own, of_all)
 
 
-def remove_declared(store: Store, sub_id: str) -> None:
+def remove_declared(store: MongoStore, sub_id: str) -> None:
     """End a declared subscription until a worker starts that declares it. Raises SubscriptionNotFoundError."""
     stored = store.declarations.all().get(sub_id)
     if stored is None or stored.state not in IN_USE:
@@ -70,7 +70,9 @@ def remove_declared(store: Store, sub_id: str) -> None:
 class SubscriptionSync:
     """One process's part. `sync` also finds the `routes` of its subscribed tasks."""
 
-    def __init__(self, store: Store, runtime: Runtime, hand_over: Callable[[Handover], bool] | None = None) -> None:
+    def __init__(
+        self, store: MongoStore, runtime: Runtime, hand_over: Callable[[Handover], bool] | None = None
+    ) -> None:
         """`hand_over` returns whether it has finished. Without it, a version that needs that is left to the workers."""
         self._hand_over = hand_over
         self._store = store

@@ -30,14 +30,16 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.engine.model.effect import NewEffect
-    from outbox_core.engine.store.protocols import EffectWriter
+    from outbox_core.engine.store.effects import MongoEffectStore
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import Cursor, Head
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantGroup, TenantStore, Undrained
+    from outbox_core.store import TenantStore, Undrained
     from outbox_core.subscriptions.matching import MatchedEvents
+    from outbox_core.subscriptions.store.group import MongoGroup
 
-    Materialize = Callable[[EffectWriter, Sequence[NewEffect], datetime, Mapping[str, Undrained]], frozenset[str]]
+    Materialize = Callable[[MongoEffectStore, Sequence[NewEffect], datetime, Mapping[str, Undrained]], frozenset[str]]
 
 
 _log = logging.getLogger("outbox.drain")
@@ -299,13 +301,13 @@ class _Plan(NamedTuple):
 
 
 def _materialize_pending(
-    writer: EffectWriter, effects: Sequence[NewEffect], now: datetime, _reads: Mapping[str, Undrained]
+    writer: MongoEffectStore, effects: Sequence[NewEffect], now: datetime, _reads: Mapping[str, Undrained]
 ) -> frozenset[str]:
     return writer.materialize(effects, now)
 
 
 def drain_group(
-    store: Store, runtime: Runtime, tenant_ids: Sequence[str], materialize: Materialize = _materialize_pending
+    store: MongoStore, runtime: Runtime, tenant_ids: Sequence[str], materialize: Materialize = _materialize_pending
 ) -> dict[str, Step]:
     """Drain one batch of each of these distinct tenants, and return the last step of those that are not paused.
 
@@ -339,7 +341,7 @@ def drain_group(
     return steps | dict.fromkeys(errors, Step.BLOCKED)
 
 
-def _plan_all(store: Store, runtime: Runtime, group: TenantGroup, tenant_ids: Sequence[str]) -> dict[str, _Plan]:
+def _plan_all(store: MongoStore, runtime: Runtime, group: MongoGroup, tenant_ids: Sequence[str]) -> dict[str, _Plan]:
     limit = min(_BACKLOG, runtime.limits.event_batch // len(tenant_ids) + 1)
     plans = {}
     try:
@@ -370,7 +372,7 @@ def _plan(store: TenantStore, runtime: Runtime, read: Undrained) -> _Plan | None
 
 
 def _apply(
-    runtime: Runtime, group: TenantGroup, plans: Mapping[str, _Plan], materialize: Materialize
+    runtime: Runtime, group: MongoGroup, plans: Mapping[str, _Plan], materialize: Materialize
 ) -> dict[str, Step]:
     """Store the effects, then move the cursors. Omits a tenant if the store refused one of its effects."""
     now = min(plan.matched.cursor.now for plan in plans.values())

@@ -38,7 +38,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Stores, TenantGroup, TenantStore
+    from outbox_core.store import Stores, TenantStore
+    from outbox_core.subscriptions.store.group import MongoGroup
 
 
 _log = logging.getLogger("outbox.slice")
@@ -56,7 +57,7 @@ class Launches:
         """Read the events, subscriptions and bindings of a claim, unless the drain that claimed it has done so."""
         claim = accepting.claim
         stores = cast("Stores", accepting.stores)
-        group = cast("TenantGroup | None", accepting.group)
+        group = cast("MongoGroup | None", accepting.group)
         contexts = cast("Mapping[str, ExecutionContext]", accepting.known)
         if contexts and group and _has_shared_launch(claim, contexts):
             accepting.pauses = group.pauses()

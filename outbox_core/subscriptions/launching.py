@@ -85,8 +85,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.events.model import Undecodable
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Stores, TenantGroup, TenantStore
+    from outbox_core.store import Stores, TenantStore
     from outbox_core.subscriptions.bots import Bot, BotTransaction
+    from outbox_core.subscriptions.store.group import MongoGroup
     from outbox_core.tasks.lifespan import Lifespan
 
 _T = TypeVar("_T")
@@ -182,7 +183,7 @@ def read_context(
     )
 
 
-def read_shared(group: TenantGroup, effects: Sequence[Effect]) -> dict[str, ExecutionContext]:
+def read_shared(group: MongoGroup, effects: Sequence[Effect]) -> dict[str, ExecutionContext]:
     """Read the events and subscriptions of several tenants in one command."""
     event_ids: dict[str, set[str]] = defaultdict(set)
     sub_ids: dict[str, set[str]] = defaultdict(set)

@@ -34,15 +34,15 @@ if TYPE_CHECKING:
     from outbox_core.engine.extending import Redirect
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.workers import Worker
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.store.model import Declaration
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 
 class LeavingGate(Gate):
     """The gate that moves the jobs which need other code to the workers that have it."""
 
-    def __init__(self, store: Store, runtime: Runtime) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
 
@@ -58,7 +58,7 @@ class Leaving:
     costs no command.
     """
 
-    def __init__(self, store: Store, runtime: Runtime) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
 

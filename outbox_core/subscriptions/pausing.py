@@ -21,8 +21,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
 
     from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
 
 
 _log = logging.getLogger("outbox.pause")
@@ -40,7 +41,7 @@ _NO_RETRY = timedelta(0)
 
 
 def pause_work(
-    store: Store, runtime: Runtime, scope: Scope, request: OperatorRequest, duration: timedelta | None = None
+    store: MongoStore, runtime: Runtime, scope: Scope, request: OperatorRequest, duration: timedelta | None = None
 ) -> bool:
     """Pause a scope and write an audit record. Return False if it is already paused (O09).
 
@@ -67,7 +68,7 @@ def _label(scope: Scope) -> str:
     return f"task or {scope}" if scope.kind is PauseKind.BOT else str(scope)
 
 
-def may_have_workers(store: Store) -> bool:
+def may_have_workers(store: MongoStore) -> bool:
     """Return whether a worker may be claiming on what its last poll has read."""
     try:
         return any(worker.alive for worker in store.workers.all())
@@ -75,7 +76,7 @@ def may_have_workers(store: Store) -> bool:
         return True
 
 
-def _pause_consumer(store: Store, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:
+def _pause_consumer(store: MongoStore, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:
     consumers = store.tenant(scope.tenant_id).consumers
     found = consumers.look(scope.name).consumer
     if found is None:
@@ -94,7 +95,7 @@ class Resumed:
 
 
 def resume_work(
-    store: Store,
+    store: MongoStore,
     runtime: Runtime,
     scope: Scope,
     request: OperatorRequest,
@@ -130,7 +131,7 @@ def resume_work(
     return Resumed(changed=True, rows=released.rows)
 
 
-def end_timed_pauses(store: Store, runtime: Runtime) -> None:
+def end_timed_pauses(store: MongoStore, runtime: Runtime) -> None:
     """Lift the pauses whose duration has passed, and begin to resume their effects. Sweeps resume the rest."""
     timed = [pause for pause in store.pauses.all() if pause.until is not None]
     if not timed:
@@ -157,7 +158,7 @@ class Released:
 
 
 def release_paused(
-    store: Store,
+    store: MongoStore,
     runtime: Runtime,
     subscriptions: Iterable[tuple[str, str]],
     *,
@@ -190,7 +191,7 @@ def release_paused(
     return Released(total, whole=True)
 
 
-def _release_some(deployment: Store, store: TenantStore, sub_id: str) -> int:
+def _release_some(deployment: MongoStore, store: TenantStore, sub_id: str) -> int:
     """Resume a batch of a subscription's effects. Return 0 if none remain or it has been paused again.
 
     A removed subscription may be recreated under the same id, so its effects wait while that id or their bot is paused.
@@ -212,7 +213,7 @@ def _release_some(deployment: Store, store: TenantStore, sub_id: str) -> int:
     return store.effects.resume(sub_id, EFFECTS_PER_WRITE)
 
 
-def sweep_lifted(store: Store, runtime: Runtime) -> int:
+def sweep_lifted(store: MongoStore, runtime: Runtime) -> int:
     """Resume effects left over from recently lifted pauses and return the count. Costs one read if none was lifted.
 
     A drain or slice may have seen the pause just before it was lifted, or the resuming process may have crashed.
@@ -230,7 +231,7 @@ def sweep_lifted(store: Store, runtime: Runtime) -> int:
 
 
 def resumable_subscriptions(
-    store: Store, runtime: Runtime, scopes: Collection[Scope] = (), *, retry_for: timedelta = _NO_RETRY
+    store: MongoStore, runtime: Runtime, scopes: Collection[Scope] = (), *, retry_for: timedelta = _NO_RETRY
 ) -> Iterator[tuple[str, str]]:
     """Yield (tenant id, subscription id) for each unpaused subscription with paused effects; see `PauseStore.free`."""
     after = ""

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from datetime import timedelta
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.model import Event
     from outbox_core.events.store.model import Declaration
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 _SILENT_GRACE = 2 * RECORD_INTERVAL
 """The time that a silent worker gets to report again. After an outage of MongoDB, every worker's report is old."""
@@ -72,7 +72,7 @@ class Deployment:
     """
 
     def __init__(
-        self, store: Store, runtime: Runtime, own: Mapping[str, Subscription], stored: Mapping[str, Declaration]
+        self, store: MongoStore, runtime: Runtime, own: Mapping[str, Subscription], stored: Mapping[str, Declaration]
     ) -> None:
         """Read the reports, including those of the workers that have stopped during the last day."""
         workers = store.workers.all()

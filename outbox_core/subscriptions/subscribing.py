@@ -34,10 +34,11 @@ from outbox_core.subscriptions.webhooks import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from outbox_core.events.store.model import SubscriptionStore
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Bot
+    from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
     from outbox_core.tasks.registry import Tasks
 
 SECRET_PREFIX = "whsec_"  # noqa: S105 - a prefix, not a secret
@@ -126,7 +127,7 @@ def _require_arguments(handler: Bot, arguments: Mapping[str, Any]) -> None:
 
 
 def subscribe(
-    store: Store, runtime: Runtime, subscription: Subscription, tasks: Tasks, check: Callable[[Subscription], None]
+    store: MongoStore, runtime: Runtime, subscription: Subscription, tasks: Tasks, check: Callable[[Subscription], None]
 ) -> Added:
     """Store a subscription for its tenant or for all, as `add_subscription` describes."""
     if is_endpoint(runtime, subscription):
@@ -188,7 +189,7 @@ def add_subscription(
     return _insert(store.subscriptions, created)
 
 
-def _insert(subscriptions: SubscriptionStore, rule: Subscription) -> Added:
+def _insert(subscriptions: MongoSubscriptions, rule: Subscription) -> Added:
     if subscriptions.add(rule):
         return Added(rule, fresh=True)
     prefix = f"tenant {rule.tenant_id} already has a subscription {rule.sub_id!r}"
@@ -235,7 +236,7 @@ def _strings_in(value: Any) -> Iterator[str]:  # noqa: ANN401 - a value of a JSO
 
 
 def update_subscription(
-    store: Store,
+    store: MongoStore,
     runtime: Runtime,
     tenant: str,
     sub_id: str,
@@ -289,7 +290,7 @@ def enable_subscription(store: TenantStore, sub_id: str) -> bool:
     return store.subscriptions.set_enabled(sub_id, enabled=True, horizon=horizon)
 
 
-def set_enabled(store: Store, runtime: Runtime, tenant: str, sub_id: str, *, enabled: bool) -> bool:
+def set_enabled(store: MongoStore, runtime: Runtime, tenant: str, sub_id: str, *, enabled: bool) -> bool:
     """Enable or disable a subscription of a tenant or of all, and return whether that has changed it."""
     subscriptions = store_to_change(store, tenant, sub_id)
     if not enabled:
@@ -302,7 +303,7 @@ def set_enabled(store: Store, runtime: Runtime, tenant: str, sub_id: str, *, ena
     return enable_subscription(store.tenant(tenant), sub_id)
 
 
-def unsubscribe(store: Store, runtime: Runtime, tenant: str, sub_id: str) -> bool:
+def unsubscribe(store: MongoStore, runtime: Runtime, tenant: str, sub_id: str) -> bool:
     """Remove a subscription of a tenant or of all, and return whether it existed."""
     subscriptions = store_to_change(store, tenant, sub_id)
     found = subscriptions.get([sub_id]).get(sub_id)

@@ -15,11 +15,12 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Origin, StoredCall
     from outbox_core.engine.model.job import Job
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import Stores, TenantGroup
+    from outbox_core.store import Stores
+    from outbox_core.subscriptions.store.group import MongoGroup
 
 
 def apply_subscriptions(
-    stores: Stores, jobs: Sequence[Job], pauses: Mapping[str, frozenset[Scope]], group: TenantGroup | None
+    stores: Stores, jobs: Sequence[Job], pauses: Mapping[str, frozenset[Scope]], group: MongoGroup | None
 ) -> None:
     """Revoke claimed tasks where a bot's launches would be dropped, and update provisional ones."""
     dependent = {job: sub_id for job in jobs if (sub_id := _depends_on(job, pauses[job.effect.tenant_id]))}

@@ -20,8 +20,9 @@ from outbox_core.subscriptions.pausing import release_paused, resumable_subscrip
 
 if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Bot
     from outbox_core.subscriptions.endpoints import EndpointGoneError
 
@@ -52,7 +53,7 @@ def pause_gone_endpoint(
     return Paused(run)
 
 
-def end_automatic_pause(store: Store, runtime: Runtime, tenant_id: str, sub_id: str) -> None:
+def end_automatic_pause(store: MongoStore, runtime: Runtime, tenant_id: str, sub_id: str) -> None:
     """End the pause that a 410 put on a subscription that is now disabled or removed. Workers drop its deliveries."""
     automatic = [pause.scope for pause in store.pauses.all() if pause.is_automatic]
     scope = next((one for one in automatic if one.tenant_id == tenant_id and one.name == sub_id), None)
@@ -76,14 +77,14 @@ def changes_endpoint(runtime: Runtime, current: Subscription, updated: Subscript
     return is_endpoint(runtime, current) and current.vars.get("url") != updated.vars.get("url")
 
 
-def record_removal(store: Store, tenant_id: str, sub_id: str) -> None:
+def record_removal(store: MongoStore, tenant_id: str, sub_id: str) -> None:
     """Store the time at which an endpoint is removed, for `await_free_id`."""
     now = store.maintenance.now().isoformat()
     for owner in (tenant_id, _ANY_TENANT):
         store.results.put(_removal_key(owner, sub_id), now, RUN_TTL)
 
 
-def await_free_id(store: Store, runtime: Runtime, tenant_id: str, sub_id: str) -> datetime | None:
+def await_free_id(store: MongoStore, runtime: Runtime, tenant_id: str, sub_id: str) -> datetime | None:
     """Return when an endpoint with this id and any of the same events was last removed, if one was.
 
     An event's `published_at` errs early. If the removal was a moment ago, this waits, so that the events of the new

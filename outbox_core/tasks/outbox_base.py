@@ -12,8 +12,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
     from contextlib import AbstractContextManager
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.tasks.sql.receipts import Receipts
     from outbox_core.tasks.sql.rows import SqlCalls
     from outbox_core.tasks.sql.waiting_rows import WaitingRows
@@ -28,7 +29,7 @@ class OutboxBase(ABC):
 
     @property
     @abstractmethod
-    def store(self) -> Store:
+    def store(self) -> MongoStore:
         """The store of tasks, events and cards. Raises ConfigurationError if there is none."""
 
     @property

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import Clock
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.model.workers import WorkerStore
+    from outbox_core.engine.store.workers import MongoWorkers
     from outbox_core.tasks.registry import Tasks
 
 _REPORTS_KEPT_S = 5.0
@@ -27,7 +27,7 @@ _REPORTS_KEPT_S = 5.0
 class KnownParameters:
     """Finds the names in this process's `tasks`, or else in workers' reports. Each method may raise TransientError."""
 
-    def __init__(self, workers: WorkerStore, clock: Clock) -> None:
+    def __init__(self, workers: MongoWorkers, clock: Clock) -> None:
         self.tasks: Tasks = {}
         self._workers = workers
         self._clock = clock

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.engine.workflows.steps import Answer
-    from outbox_core.store import ResultStore
+    from outbox_core.tasks.store.results import MongoResults
 
 
 _ROUND_S = 0.05
@@ -46,7 +46,7 @@ class Needs:
 class Fetched:
     """What a round has read, with the reading methods of a `ResultStore`. Anything else is read on demand."""
 
-    def __init__(self, store: ResultStore) -> None:
+    def __init__(self, store: MongoResults) -> None:
         self._store = store
         self._rows: dict[str, list[StoredEffect]] = {}
         self._values: dict[str, StoredValue | None] = {}
@@ -98,7 +98,7 @@ class _Read(NamedTuple):
 class ResultPoller:
     """Serves the reads that are due in one round, in a thread that ends when nothing waits."""
 
-    def __init__(self, store_of: Callable[[], ResultStore]) -> None:
+    def __init__(self, store_of: Callable[[], MongoResults]) -> None:
         self._store_of = store_of
         self._changed = threading.Condition()
         self._reads: list[_Read] = []

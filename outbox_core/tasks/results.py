@@ -52,8 +52,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
-    from outbox_core.store import ResultStore
     from outbox_core.tasks.current import CurrentAttempt
+    from outbox_core.tasks.store.results import MongoResults
 
     Meta = dict[str, Any]
 
@@ -120,8 +120,8 @@ class OutboxBackend(KeyValueHooks):
         return self.app.outbox
 
     @property
-    def _store(self) -> ResultStore:
-        results: ResultStore = self._outbox.store.results
+    def _store(self) -> MongoResults:
+        results: MongoResults = self._outbox.store.results
         return results
 
     # Values

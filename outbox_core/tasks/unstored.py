@@ -17,7 +17,7 @@ from outbox_core.tasks.sql.rows import text_of_call
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 
 class Waits(StrEnum):
@@ -39,7 +39,7 @@ class Unstored(NamedTuple):
 
 
 def find_unstored(  # noqa: PLR0911 - one for each place
-    store: Store, rows_wait: Callable[[Sequence[str]], bool | None], task_id: str, tenant_id: str | None
+    store: MongoStore, rows_wait: Callable[[Sequence[str]], bool | None], task_id: str, tenant_id: str | None
 ) -> Unstored | None:
     """Look for a call in one tenant or in any, in the order in which it passes through the places.
 
@@ -71,7 +71,7 @@ def find_unstored(  # noqa: PLR0911 - one for each place
     return None
 
 
-def _planned(store: Store, task_id: str, tenant_id: str | None) -> Unstored | None:
+def _planned(store: MongoStore, task_id: str, tenant_id: str | None) -> Unstored | None:
     with store.output.reading() as reads:
         by_tenant = read_planned(reads, {task_id}).get(task_id, {})
         owners = [one for one, state in by_tenant.items() if tenant_id in {None, one} and state != Progress.SUCCEEDED]

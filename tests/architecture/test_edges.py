@@ -8,14 +8,18 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.engine.model.leases import LeaseStore
 from outbox_core.engine.store.announcing import Announcing
 from outbox_core.engine.store.finding import WorkFinder
 from outbox_core.engine.store.handles import EngineStore
+from outbox_core.engine.store.leases import MongoLeases
+from outbox_core.engine.store.maintenance import MongoMaintenance
 from outbox_core.engine.store.polling import Polling
-from outbox_core.events.following.store import EventFeed
-from outbox_core.events.store.pauses_protocol import PauseStore
-from outbox_core.store import Maintenance, ResultStore, Search, Store, TenantGroup
+from outbox_core.engine.store.store import MongoStore
+from outbox_core.events.store.feed import MongoEventFeed
+from outbox_core.events.store.pauses import MongoPauses
+from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.subscriptions.store.group import MongoGroup
+from outbox_core.tasks.store.results import MongoResults
 from outbox_core.telemetry.metrics import MetricsStore
 from tests.harness.faults import port_methods
 
@@ -198,7 +202,7 @@ def test_the_drivers_errors_are_named_only_where_a_reason_is_given() -> None:
 
 @pytest.mark.promise("L21")
 def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
-    assert {name for name in (*vars(Store), *vars(EngineStore)) if not name.startswith("_")} == {
+    assert {name for name in (*vars(MongoStore), *vars(EngineStore)) if not name.startswith("_")} == {
         "maintenance",
         "metrics",
         "pauses",
@@ -228,7 +232,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "group",
     }
     # Only the tenants that are named.
-    assert port_methods(TenantGroup) == ("read", "commit", "add_cursors", "clear_undrained", "launches", "pauses")
+    assert port_methods(MongoGroup) == ("read", "commit", "add_cursors", "clear_undrained", "launches", "pauses")
     assert set(port_methods(MetricsStore)) == {
         "add",  # The counters belong to no tenant.
         "add_activity",  # As above.
@@ -241,15 +245,15 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "alarm_subjects",  # As above.
         "read",  # Numbers alone.
     }
-    assert port_methods(Search) == (  # Reads only.
+    assert port_methods(MongoSearch) == (  # Reads only.
         *("subscribed_tasks", "matches", "count_by_subscription", "recent_launches"),
         *("extent", "candidates", "tasks", "count_tasks", "tasks_with_id", "started"),
         *("count_errors", "count_paths", "last_errors", "error_classes", "heads", "locate", "owners"),
     )
-    assert port_methods(EventFeed) == ("counters", "horizons", "entries", "staged")  # Reads only.
+    assert port_methods(MongoEventFeed) == ("counters", "horizons", "entries", "staged")  # Reads only.
     # Celery finds a result by its task's id alone.
-    assert port_methods(ResultStore) == ("tasks", "forget", "values", "answers", "put", "swap", "delete")
-    assert set(port_methods(PauseStore)) == {
+    assert port_methods(MongoResults) == ("tasks", "forget", "values", "answers", "put", "swap", "delete")
+    assert set(port_methods(MongoPauses)) == {
         "pause",  # What its scope names: of all tenants, a bot alone.
         "resume",  # As above.
         "all",  # What operators named, who and why.
@@ -259,7 +263,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "holding",  # Tenants' names alone.
         "free",  # Rules' names alone.
     }
-    assert set(port_methods(Maintenance)) == {
+    assert set(port_methods(MongoMaintenance)) == {
         "now",  # The server's clock belongs to no tenant.
         "estimated_now",  # As above.
         "cache_bytes",  # A setting of the server.
@@ -300,7 +304,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "now",  # The server's clock belongs to no tenant.
         "scheduled",  # Waiting calls, for operators who run `celery inspect`.
     }
-    assert set(port_methods(LeaseStore)) == {"overdue", "check_writes", "record_ends"}  # Ids and times only.
+    assert set(port_methods(MongoLeases)) == {"overdue", "check_writes", "record_ends"}  # Ids and times only.
     # Tenant ids, queue names, delays, pauses, ticks and workers only.
     assert set(port_methods(Polling)) == {"poll", "poll_rest", "has_due", "due_tenants"}
     assert set(port_methods(Announcing)) == {

@@ -5,7 +5,9 @@ from pathlib import Path
 import pytest
 
 from outbox_core.engine.store.handles import EngineMaintenance
-from outbox_core.store import DeploymentMetrics, Maintenance, RetentionStore
+from outbox_core.engine.store.maintenance import MongoMaintenance
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
+from outbox_core.operations.retention.store.events import MongoRetention
 from outbox_core.telemetry.metrics import MetricsStore
 from tests.harness.faults import port_methods
 
@@ -21,16 +23,16 @@ def modules_naming(name):
 
 
 def test_the_calls_of_retention_and_demand_that_span_tenants_are_listed():
-    members = {**vars(EngineMaintenance), **vars(Maintenance)}
+    members = {**vars(EngineMaintenance), **vars(MongoMaintenance)}
     assert {name for name, member in members.items() if isinstance(member, property)} == {"leases", "retention"}
-    assert set(port_methods(RetentionStore)) == {
+    assert set(port_methods(MongoRetention)) == {
         "to_review",  # Ids, names and times. Each task is then changed through its tenant's handle.
         "chords_to_review",  # Ids alone, and likewise.
         "remove_erased_progress",  # It returns nothing, and removes only what an erasure has left.
         "event_tenants",  # Tenants' names alone.
         "prune_events",  # Only the tenant that is named.
     }
-    assert set(port_methods(DeploymentMetrics)) - set(port_methods(MetricsStore)) == {
+    assert set(port_methods(MongoMetricsStore)) - set(port_methods(MetricsStore)) == {
         "demand",  # Names and numbers alone.
         "has_due_schedule",  # Yes or no.
     }

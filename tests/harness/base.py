@@ -23,8 +23,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.system import Clock, Entropy
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Bot
 
 ACME, OTHER = "acme", "other"
@@ -43,7 +44,7 @@ class Harness(ABC):
 
     name: str
     clock: Clock
-    store: Store
+    store: MongoStore
 
     def __init__(self, limits: Limits | None = None, entropy: Entropy | None = None) -> None:
         self.limits = limits or Limits()
@@ -96,12 +97,12 @@ class Harness(ABC):
         self.limits = replace(self.limits, tenant_slots=slots)
         self.store = self._store_with(self.clock)
 
-    def other_process(self, skew: timedelta = timedelta(0)) -> Store:
+    def other_process(self, skew: timedelta = timedelta(0)) -> MongoStore:
         """Return a handle of the same database as another process has it, whose own clock is `skew` away."""
         return self._store_with(SkewedClock(self.clock, skew))
 
     @abstractmethod
-    def _store_with(self, clock: Clock) -> Store: ...
+    def _store_with(self, clock: Clock) -> MongoStore: ...
 
     @abstractmethod
     def now(self) -> datetime:

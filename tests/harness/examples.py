@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.model.states import Edge
-    from outbox_core.engine.store.protocols import EffectStore, Settled
+    from outbox_core.engine.store.effects import MongoEffectStore
+    from outbox_core.engine.store.protocols import Settled
     from outbox_core.store import TenantStore
 
 _OPERATIONS = itertools.count(1)
@@ -98,7 +99,7 @@ def claim(
     return store.effects.claim_due(limit, worker=worker, lease=lease, crowded=crowded)
 
 
-def settle_claim(effects: EffectStore, held: Claim, settlements: Mapping[str, Settlement]) -> Settled:
+def settle_claim(effects: MongoEffectStore, held: Claim, settlements: Mapping[str, Settlement]) -> Settled:
     return effects.settle_claims([(held, settlements)])
 
 

@@ -9,53 +9,53 @@ from dataclasses import dataclass, fields, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.boards.model import BoardStore, CardStore
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.transactions import Transactions
-from outbox_core.engine.limits.limiters import LimiterStore
-from outbox_core.engine.limits.lines import LineStore
-from outbox_core.engine.limits.survey import Surveys
-from outbox_core.engine.store.protocols import EffectWriter
+from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
+from outbox_core.engine.limits.store.lines_mongo import MongoLines
+from outbox_core.engine.limits.store.survey_mongo import MongoSurveys
+from outbox_core.engine.store.audit import MongoAuditLog
+from outbox_core.engine.store.effects import MongoEffectStore
+from outbox_core.engine.store.maintenance import MongoMaintenance
 from outbox_core.errors import TransientError
-from outbox_core.events.schedules import ScheduleStore
-from outbox_core.events.store.model import DrainProgress, EventLog, StagedEventStore, SubscriptionStore
-from outbox_core.events.store.pauses_protocol import PauseStore
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
+from outbox_core.events.store.pauses import MongoPauses
+from outbox_core.events.store.schedules import MongoSchedules
+from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.observers.store.protocols import ConsumerStore, LifecycleStream
-from outbox_core.operations.events.store.protocol import EventData
-from outbox_core.operations.limits.store.model import LimitAdmin
-from outbox_core.operations.tasks.store.protocol import TaskData
-from outbox_core.store import (
-    AuditLog,
-    DeploymentMetrics,
-    Maintenance,
-    RetentionStore,
-    Search,
-    TenantData,
-    TenantGroup,
-    TenantStore,
-    UnreachedStore,
-)
-from outbox_core.tasks.store.effects.model import AdministeredEffects
+from outbox_core.operations.erasing.store.mongo import MongoTenantData
+from outbox_core.operations.events.store.erasing import MongoEventData
+from outbox_core.operations.limits.store.changes import MongoLimitAdmin
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
+from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.tasks.store.moving import MongoTenantTasks
+from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.store import TenantStore
+from outbox_core.subscriptions.store.group import MongoGroup
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+from outbox_core.tasks.store.unreached import MongoUnreached
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 PORTS: dict[str, type] = {
-    "log": EventLog,
-    "staged": StagedEventStore,
-    "progress": DrainProgress,
-    "effects": AdministeredEffects,
-    "subscriptions": SubscriptionStore,
-    "boards": BoardStore,
-    "cards": CardStore,
+    "log": MongoEventLog,
+    "staged": MongoStagedEvents,
+    "progress": MongoDrainProgress,
+    "effects": MongoAdministeredEffects,
+    "subscriptions": MongoSubscriptions,
+    "boards": MongoBoards,
+    "cards": MongoCards,
     "stream": LifecycleStream,
     "consumers": ConsumerStore,
-    "audit": AuditLog,
-    "event_data": EventData,
-    "task_data": TaskData,
-    "tenant_data": TenantData,
+    "audit": MongoAuditLog,
+    "event_data": MongoEventData,
+    "task_data": MongoTenantTasks,
+    "tenant_data": MongoTenantData,
     "transactions": Transactions,
 }
 """The Protocol of each port of a TenantStore."""
@@ -108,7 +108,7 @@ class FaultyStore:
     those whose caller has its answer. After a Death every call dies. `open` holds the transactions that are open.
     """
 
-    def __init__(self, store: Store, *faults: Fault) -> None:
+    def __init__(self, store: MongoStore, *faults: Fault) -> None:
         self.calls: list[str] = []
         self.landed: list[str] = []
         self.answered: list[str] = []
@@ -123,15 +123,15 @@ class FaultyStore:
         return not any(self._left.values())
 
     @property
-    def maintenance(self) -> Maintenance:
-        proxy: Maintenance = self._proxy("maintenance", Maintenance, self._store.maintenance)
+    def maintenance(self) -> MongoMaintenance:
+        proxy: MongoMaintenance = self._proxy("maintenance", MongoMaintenance, self._store.maintenance)
         if hasattr(self._store.maintenance, "retention"):  # PostgreSQL has neither tasks nor events.
-            proxy.retention = self._proxy("retention", RetentionStore, self._store.maintenance.retention)
+            proxy.retention = self._proxy("retention", MongoRetention, self._store.maintenance.retention)
         return proxy
 
     @property
     def search(self):
-        return self._proxy("search", Search, self._store.search)
+        return self._proxy("search", MongoSearch, self._store.search)
 
     @property
     def events(self):
@@ -154,26 +154,26 @@ class FaultyStore:
         return self._store.output
 
     @property
-    def metrics(self) -> DeploymentMetrics:
-        proxy: DeploymentMetrics = self._proxy("metrics", DeploymentMetrics, self._store.metrics)
+    def metrics(self) -> MongoMetricsStore:
+        proxy: MongoMetricsStore = self._proxy("metrics", MongoMetricsStore, self._store.metrics)
         return proxy
 
     @property
-    def pauses(self) -> PauseStore:
-        proxy: PauseStore = self._proxy("pauses", PauseStore, self._store.pauses)
+    def pauses(self) -> MongoPauses:
+        proxy: MongoPauses = self._proxy("pauses", MongoPauses, self._store.pauses)
         return proxy
 
     @property
     def unreached(self):
-        return self._proxy("unreached", UnreachedStore, self._store.unreached)
+        return self._proxy("unreached", MongoUnreached, self._store.unreached)
 
     @property
     def limiters(self):
-        return self._proxy("limiters", LimiterStore, self._store.limiters)
+        return self._proxy("limiters", MongoLimiters, self._store.limiters)
 
     @property
     def limit_admin(self):
-        return self._proxy("limit_admin", LimitAdmin, self._store.limit_admin)
+        return self._proxy("limit_admin", MongoLimitAdmin, self._store.limit_admin)
 
     @property
     def limited_calls(self):
@@ -182,15 +182,15 @@ class FaultyStore:
 
     @property
     def surveys(self):
-        return self._proxy("surveys", Surveys, self._store.surveys)
+        return self._proxy("surveys", MongoSurveys, self._store.surveys)
 
     @property
     def lines(self):
-        return self._proxy("lines", LineStore, self._store.lines)
+        return self._proxy("lines", MongoLines, self._store.lines)
 
     @property
     def schedules(self):
-        return self._proxy("schedules", ScheduleStore, self._store.schedules)
+        return self._proxy("schedules", MongoSchedules, self._store.schedules)
 
     @property
     def workers(self):
@@ -213,7 +213,7 @@ class FaultyStore:
         return self._proxy("transactions", Transactions, self._store.transactions)
 
     def writer(self, tenant_ids):
-        return self._proxy("effects", EffectWriter, self._store.writer(tenant_ids))
+        return self._proxy("effects", MongoEffectStore, self._store.writer(tenant_ids))
 
     def tenant(self, tenant_id: str) -> TenantStore:
         store = self._store.tenant(tenant_id)
@@ -222,9 +222,9 @@ class FaultyStore:
 
     def group(self, tenant_ids):
         group = self._store.group(tenant_ids)
-        proxy = self._proxy("group", TenantGroup, group)
-        proxy.effects = self._proxy("effects", EffectWriter, group.effects)
-        proxy.staged = self._proxy("staged", StagedEventStore, group.staged)
+        proxy = self._proxy("group", MongoGroup, group)
+        proxy.effects = self._proxy("effects", MongoEffectStore, group.effects)
+        proxy.staged = self._proxy("staged", MongoStagedEvents, group.staged)
         return proxy
 
     def foreign(self, name: str, function: Callable[..., Any]) -> Callable[..., Any]:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 _LOCAL = ReadConcern("local")
 _EMPTY_WITHIN_S = 100.0
@@ -70,7 +70,7 @@ class MongoHarness(Harness):
         self.store = self._store_with(self.clock)
         self._moved = timedelta(0)
 
-    def _store_with(self, clock: Clock) -> Store:
+    def _store_with(self, clock: Clock) -> MongoStore:
         return MongoStore(self.database, self.limits, clock, self.entropy)
 
     def now(self) -> datetime:

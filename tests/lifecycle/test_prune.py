@@ -20,7 +20,8 @@ from tests.harness.lifecycle import CURSORS, begun, deletion, register, tell, te
 from tests.simulation.observing import Cache, cursor, observer, poll_to_rest, put_cards, watched
 
 if TYPE_CHECKING:
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 
 
@@ -30,7 +31,7 @@ DAY, LONG = timedelta(days=1), Limits().lifecycle_retention + timedelta(minutes=
 class Tenants:
     """A store some of whose tenants a test has changed."""
 
-    def __init__(self, store: Store, **changed: TenantStore) -> None:
+    def __init__(self, store: MongoStore, **changed: TenantStore) -> None:
         self.maintenance, self.metrics, self.pauses = store.maintenance, store.metrics, store.pauses
         self._store, self._changed = store, changed
 
@@ -38,7 +39,7 @@ class Tenants:
         return self._changed.get(tenant_id) or self._store.tenant(tenant_id)
 
 
-def prune(harness: Harness, store: Store | None = None, **limits: Any) -> Pruned | None:
+def prune(harness: Harness, store: MongoStore | None = None, **limits: Any) -> Pruned | None:
     """Prune at the next tick."""
     harness.advance(harness.limits.prune_tick)
     return prune_lifecycle(store or harness.store, harness.runtime(**limits))

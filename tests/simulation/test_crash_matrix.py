@@ -12,13 +12,15 @@ from zlib import crc32
 
 import pytest
 
-from outbox_core.engine.limits.limiters import LimiterStore
-from outbox_core.engine.limits.lines import LineStore
-from outbox_core.engine.limits.survey import Surveys
-from outbox_core.events.schedules import ScheduleStore
-from outbox_core.events.store.pauses_protocol import PauseStore
-from outbox_core.operations.limits.store.model import LimitAdmin
-from outbox_core.store import Maintenance, RetentionStore, TenantGroup
+from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
+from outbox_core.engine.limits.store.lines_mongo import MongoLines
+from outbox_core.engine.limits.store.survey_mongo import MongoSurveys
+from outbox_core.engine.store.maintenance import MongoMaintenance
+from outbox_core.events.store.pauses import MongoPauses
+from outbox_core.events.store.schedules import MongoSchedules
+from outbox_core.operations.limits.store.changes import MongoLimitAdmin
+from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.subscriptions.store.group import MongoGroup
 from tests.harness.faults import PORTS, When, port_methods
 from tests.simulation.crash.every_play import PLAYS
 from tests.simulation.crash.matrix import READS, Covered, Mode, MongoStage, Point, TwinStage, chosen, points_of, strike
@@ -179,11 +181,16 @@ def test_every_store_method_gets_a_fault_or_has_a_reason_for_its_exemption(
             points = points_of(stage, play)
             struck |= {point.call for point in (points if store == MEMORY else chosen(play, points))}
     calls = {f"{port}.{name}" for port, protocol in PORTS.items() for name in port_methods(protocol)}
-    calls |= {f"maintenance.{name}" for name in port_methods(Maintenance)} | {"transaction.commit"}
-    calls |= {f"group.{name}" for name in port_methods(TenantGroup)}
-    calls |= {f"retention.{name}" for name in port_methods(RetentionStore)}
-    of_limits = {"limiters": LimiterStore, "surveys": Surveys, "lines": LineStore, "limit_admin": LimitAdmin}
-    for port, protocol in {"pauses": PauseStore, "schedules": ScheduleStore, **of_limits}.items():
+    calls |= {f"maintenance.{name}" for name in port_methods(MongoMaintenance)} | {"transaction.commit"}
+    calls |= {f"group.{name}" for name in port_methods(MongoGroup)}
+    calls |= {f"retention.{name}" for name in port_methods(MongoRetention)}
+    of_limits = {
+        "limiters": MongoLimiters,
+        "surveys": MongoSurveys,
+        "lines": MongoLines,
+        "limit_admin": MongoLimitAdmin,
+    }
+    for port, protocol in {"pauses": MongoPauses, "schedules": MongoSchedules, **of_limits}.items():
         calls |= {f"{port}.{name}" for name in port_methods(protocol)}
     if store == MEMORY:
         calls -= {"transactions.adopt"}  # The twin has no sessions.

@@ -33,13 +33,17 @@ if TYPE_CHECKING:
 
 
 class MongoBoards:
-    """The BoardStore in the boards collection."""
+    """Every call may raise TransientError.
+
+    The BoardStore in the boards collection.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._tenant = tenant_id
         self._boards = database["boards"]
 
     def get(self, board_id: str, transaction: Transaction | None = None) -> Board:
+        """Return the board, or raise BoardNotFoundError."""
         boards = collection_in(transaction, self._boards)
         with translated():
             found = boards.find_one({"_id": self._key(board_id)}, session=session_of(transaction))
@@ -48,6 +52,10 @@ class MongoBoards:
         return decode_board(found)
 
     def put(self, board: Board, transaction: Transaction) -> Board:
+        """Store the board and return it with the next version.
+
+        Raises ContentionError if the stored version differs from `board.version`.
+        """
         require_own(self._tenant, board.tenant_id, "a board")
         stored = replace(board, version=board.version + 1)
         key = self._key(board.board_id)
@@ -55,12 +63,18 @@ class MongoBoards:
         return stored
 
     def all(self) -> Sequence[Board]:
+        """Return every board, by id."""
         with translated():
             found = self._boards.find({"tenant_id": self._tenant}).sort("board_id", 1)
             return [decode_board(document) for document in found]
 
     def bindings(self, board_ids: Iterable[str]) -> Mapping[str, Binding | str]:
-        """Bindings are decoded one at a time, so a malformed one does not affect other boards."""
+        """Return each board's binding or decoding error, in one read.
+
+        Unbound and unknown boards are omitted. A damaged board does not affect the others.
+
+        Bindings are decoded one at a time, so a malformed one does not affect other boards.
+        """
         keys = {self._key(board_id): board_id for board_id in board_ids}
         query = {"_id": {"$in": list(keys)}, "binding": {"$ne": None}}
         with translated():
@@ -72,19 +86,24 @@ class MongoBoards:
 
 
 class MongoCards:
-    """The CardStore in board_cards."""
+    """Every call may raise TransientError.
+
+    The CardStore in board_cards.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._tenant = tenant_id
         self._cards = database["board_cards"]
 
     def standing(self, card_ids: Iterable[str]) -> frozenset[str]:
+        """Return the ids of cards that exist and are not deleted, in one majority read."""
         keys = {self._key(card_id): card_id for card_id in card_ids}
         query = {"_id": {"$in": list(keys)}, "deleted_at": None}
         with translated():
             return frozenset(keys[found["_id"]] for found in self._cards.find(query, {"_id": 1}))
 
     def deletions(self, card_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, datetime]:
+        """Return `deleted_at` for each deleted card, in one majority read or within the transaction."""
         keys = {self._key(card_id): card_id for card_id in card_ids}
         query = {"_id": {"$in": list(keys)}, "deleted_at": {"$type": "date"}}
         with translated():
@@ -92,13 +111,17 @@ class MongoCards:
             return {keys[card["_id"]]: card["deleted_at"] for card in found.batch_size(len(keys) + 1)}
 
     def live(self, *, after: str = "", limit: int = 1_000) -> Sequence[Card]:
-        """Uses the `live` index, which excludes deleted cards."""
+        """Return cards that are not deleted, including archived ones, in id order after `after`.
+
+        Uses the `live` index, which excludes deleted cards.
+        """
         query = {"tenant_id": self._tenant, "card_id": {"$gt": after}, "deleted_at": None}
         with translated():
             found = self._cards.find(query, hint="live").sort("card_id", 1).limit(limit).batch_size(limit)
             return [decode_card(document) for document in found]
 
     def get(self, card_id: str, transaction: Transaction | None = None) -> Card:
+        """Return the card, even if deleted, or raise CardNotFoundError."""
         cards = collection_in(transaction, self._cards)
         with translated():
             found = cards.find_one({"_id": self._key(card_id)}, session=session_of(transaction))
@@ -107,18 +130,24 @@ class MongoCards:
         return decode_card(found)
 
     def linked(self, link: str) -> Card | None:
+        """Return the last changed card with this external link, even if deleted, or None. Uses a majority read.
+
+        A forge gives a pull request two ids but only one link.
+        """
         with translated():
             query = {"tenant_id": self._tenant, "link": link}
             found = next(self._cards.find(query).sort([("changed_at", -1), ("card_id", -1)]).limit(1), None)
         return None if found is None else decode_card(found)
 
     def in_column(self, board_id: str, column: str, transaction: Transaction, limit: int) -> Sequence[Card]:
+        """Return up to `limit` cards in a column, including archived but not deleted ones."""
         query = {"tenant_id": self._tenant, "board": board_id, "state": column, "deleted_at": None}
         with translated():
             found = self._cards.find(query, session=session_of(transaction)).limit(limit).batch_size(limit)
             return [decode_card(document) for document in found]
 
     def listed(self, board_id: str, *, after: str = "", limit: int = 100) -> Sequence[Card]:
+        """Return a board's cards that are neither deleted nor archived, in id order after `after`."""
         query = {
             "tenant_id": self._tenant,
             "board": board_id,
@@ -131,6 +160,10 @@ class MongoCards:
             return [decode_card(document) for document in found]
 
     def put(self, card: Card, transaction: Transaction) -> Card:
+        """Store the card and return it with the next version.
+
+        Raises ContentionError if the stored version differs from `card.version`.
+        """
         require_own(self._tenant, card.tenant_id, "a card")
         stored = replace(card, version=card.version + 1)
         key = self._key(card.card_id)

@@ -21,11 +21,12 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.dispatch.peers import Peers
     from outbox_core.engine.model.job import Job
-    from outbox_core.engine.model.workers import WorkerReport, WorkerStore
+    from outbox_core.engine.model.workers import WorkerReport
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.finding import WorkFinder
+    from outbox_core.engine.store.workers import MongoWorkers
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -44,7 +45,7 @@ class Oversight:
 
     def __init__(
         self,
-        workers: WorkerStore,
+        workers: MongoWorkers,
         finder: WorkFinder,
         runtime: EngineRuntime,
         held: HeldJobs,

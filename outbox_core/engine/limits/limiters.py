@@ -20,7 +20,7 @@ import math
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
 from outbox_core.common.payload import is_number
@@ -33,8 +33,7 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from outbox_core.common.transactions import Transaction
-    from outbox_core.engine.limits.controls import Controls, Hold, Override
+    from outbox_core.engine.limits.controls import Hold
     from outbox_core.engine.limits.quotas import Quota
 
 
@@ -337,68 +336,3 @@ class QueueUse(NamedTuple):
     queue: str
     running: int
     waiting: int
-
-
-class LimiterStore(Protocol):
-    """The reads and writes of limiters, and of their overrides and holds. Calls may raise TransientError."""
-
-    def read(self, key: str) -> Limiter:
-        """Return a limiter with the server time. One that is not stored is empty."""
-
-    def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
-        """Return the effects that have the limiter's permits, including writes that are not on a majority yet."""
-
-    def grant(self, requests: Mapping[str, PermitRequest]) -> Mapping[str, Limiter]:
-        """Grant as much of each limiter's request as `Limiter.allows`, atomically. Returns the new states."""
-
-    def set_waiting(self, queues: Mapping[str, WaitingQueue], tickets: Mapping[str, Ticket] | None = None) -> None:
-        """Set how long a queue waits for its turn in some limiters, and add or replace a ticket in others.
-
-        A queue that has never been served comes first.
-        """
-
-    def give_back(self, unused: Sequence[Unused]) -> None:
-        """Remove unused permits, refund their costs, and wake their lines. It must not be repeated after an error.
-
-        What the rate had covered by a limiter's last grant is not refunded, because that grant may have relied on it.
-        """
-
-    def add_cost(self, key: str, difference: float) -> None:
-        """Add to what a limiter owes now, or subtract from it and wake its lines. Each call counts."""
-
-    def delete_idle(self) -> int:
-        """Delete the documents of tenants and keys that have no permit, debt, hold, override or call.
-
-        It checks one page of them, and returns the page's size.
-        """
-
-    def exempt(self, queue: str, effect_ids: Collection[str], to: str, default_queue: str = "") -> None:
-        """Move those of the effects that are still pending in a limit's stored queue to one that needs no permits."""
-
-    def controls(self) -> Controls:
-        """Return the overrides and unfinished holds of whole limits, and those that `mark_divided` has not marked."""
-
-    def controls_of(self, keys: Collection[str]) -> Controls:
-        """Return the overrides and holds that apply to these limiters. A hold may have ended."""
-
-    def mark_divided(self, keys: Collection[str]) -> None:
-        """Take the controls that release 0.6.0 has stored for these tenants' limiters out of `controls`."""
-
-    def operated(self, key: str, transaction: Transaction) -> tuple[Override | None, Hold | None]:
-        """Return the override and the hold that operators have given a limiter."""
-
-    def operate(
-        self,
-        key: str,
-        override: Override | None,
-        hold: Hold | None,
-        transaction: Transaction,
-        key_text: str | None = None,
-    ) -> None:
-        """Replace the override and the hold that operators have given a limiter. This does not lock the limiter.
-
-        `key_text` is the plain key, which is kept only as long as there is an override.
-        """
-
-    def release(self, keys: Collection[str]) -> None:
-        """End the holds of these limiters, whoever made them, and wake their lines."""

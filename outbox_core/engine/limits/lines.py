@@ -15,12 +15,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from outbox_core.common.ids import join_key
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
 Row: TypeAlias = "Mapping[str, Any]"
@@ -70,28 +70,3 @@ class LineChange(NamedTuple):
     wake_at: datetime | None
     """When to read it again, or None to retire it."""
     has_calls: bool = False
-
-
-class LineStore(Protocol):
-    """The writes of lines, and of the calls in them. `queue` is never a parked one. Calls may raise TransientError."""
-
-    def change(self, queue: str, rules: str, changes: Sequence[LineChange], opened: Mapping[str, datetime]) -> None:
-        """Apply changes, and announce calls in the `opened` lines, which wake at the given times or earlier."""
-
-    def park(self, queue: str, calls: Mapping[str, Sequence[Row]], read_at: datetime, default_queue: str = "") -> None:
-        """Move calls to the lines of these limiters, unless they have changed or CLAIM_ARRIVAL has elapsed."""
-
-    def unpark(self, queue: str, limiter_key: str = "", tenant_ids: Collection[str] | None = None) -> int:
-        """Move a page of parked calls back to their queue, optionally of one line or some tenants. Return the count."""
-
-    def wake(self, prefixes: Collection[str]) -> None:
-        """Make the lines due whose ids begin with any of these. A limiter's key selects the lines of all queues."""
-
-    def wake_oldest(self, queue: str) -> None:
-        """Make a few lines due: those that were written longest ago, and at least RECHECKED_AFTER ago."""
-
-    def wake_times(self) -> Mapping[str, datetime]:
-        """Return when the first line of each stored queue is due."""
-
-    def missing(self, queue: str, after: str) -> tuple[Sequence[str], str]:
-        """Check a page of a queue's parked calls. Return the limiters that lack a line, and where to continue or ""."""

@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.limits.choice import Candidate, Choice
-    from outbox_core.engine.limits.limiters import LimiterStore
+    from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
     from outbox_core.engine.limits.turns import QueueLimit
 
 
 class Permits:
     """The permits of one claim. `now` is when its limiters were read."""
 
-    def __init__(self, store: LimiterStore, claim_id: str, now: datetime, *, is_batch: bool) -> None:
+    def __init__(self, store: MongoLimiters, claim_id: str, now: datetime, *, is_batch: bool) -> None:
         self._store = store
         self._claim_id = claim_id
         self._now = now

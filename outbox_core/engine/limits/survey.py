@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -70,46 +70,3 @@ class Survey:
     """Whether `due` has all those effects, so that no further read is needed."""
     first_due: Mapping[str, Sequence[Row]] = field(default_factory=dict)
     """The first due effects of the `backlogged` tenants, except where `waiting` must check them for locks."""
-
-
-class Surveys(Protocol):
-    """The reads of a claim under limits. Each is usually one command, and may raise TransientError.
-
-    Waiting effects are returned with the fields that a choice needs, and include writes that are not on a majority yet.
-    """
-
-    def survey(self, source: Source, request: SurveyRequest) -> Survey:
-        """Read a sample of due effects, some limiters, and some lines with their first calls."""
-
-    def limiters(self, source: Source, keys: Collection[str]) -> Survey:
-        """Read some limiters, and their lines without any calls."""
-
-    def due_tenants(self, source: Source, now: datetime) -> Sequence[str]:
-        """Return the tenants that have due pending effects."""
-
-    def with_live_work(self, source: Source, tenant_ids: Collection[str]) -> frozenset[str]:
-        """Return those of the tenants that have a due effect that is not part of a backfill."""
-
-    def waiting(
-        self, source: Source, tenant_ids: Sequence[str], limit: int, now: datetime, skipped_ids: Collection[str] = ()
-    ) -> Sequence[Row]:
-        """Return up to `limit` due pending effects of each tenant in claim order, except the locked and skipped."""
-
-    def of_tenants(self, source: Source, tenant_ids: Collection[str], limit: int, now: datetime) -> Sequence[Row]:
-        """Return up to `limit` due pending effects of these tenants together, to park them."""
-
-    def of_keys(self, source: Source, keys: Collection[str], limit: int, now: datetime) -> Sequence[Row]:
-        """Return up to `limit` due pending calls that have any of these entries in LIMIT_KEYS, to park them."""
-
-    def of_later_keys(
-        self, source: Source, tenant_id: str | None, limit_key: str, after: str, limit: int, now: datetime
-    ) -> Sequence[Row]:
-        """Return up to `limit` of a tenant's due pending calls whose digests under a limit follow `after`, in order.
-
-        Until the index `key_turns` is built, it finds calls only if `tenant_id` is None, which means all tenants.
-        """
-
-    def of_newest_keys(
-        self, source: Source, tenant_id: str, limit_key: str, count: int, limit: int, now: datetime
-    ) -> Sequence[Row]:
-        """Return up to `limit` of the first due pending calls with the keys of a tenant's last `count` calls."""

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from datetime import datetime, timedelta
+    from collections.abc import Mapping
+    from datetime import datetime
 
     from outbox_core.engine.model.stored_queues import StoredQueue
 
@@ -73,23 +73,3 @@ class Ends(StrEnum):
     def covers(self, queue: StoredQueue, ordering_key: str, *, holds_lock: bool) -> bool:
         """Return whether the run of an effect with this stored queue and ordering key is ended."""
         return self is Ends.ALL or holds_lock or bool(ordering_key or (self is Ends.LIMITED and queue.task))
-
-
-class LeaseStore(Protocol):
-    """The store's methods for the leases of all tenants. Each may raise TransientError."""
-
-    def overdue(self, within: timedelta) -> Sequence[Lease]:
-        """Return up to MAX_OVERDUE leases that have ended or will end `within` this time.
-
-        It is one command, which reads no other effects. It sees renewals that are not on a majority yet.
-        """
-
-    def check_writes(self) -> None:
-        """Check that MongoDB accepts writes, by changing one small document and waiting until a majority has it."""
-
-    def record_ends(self, worker: str, ends: Ends) -> None:
-        """Record which runs a worker ends when it cannot renew them, so that reclaiming their effects uses no attempt.
-
-        A worker that has lost its connection looks the same as one that the effect has killed. Each effect is therefore
-        spared at most MAX_EFFECT_ATTEMPTS times.
-        """

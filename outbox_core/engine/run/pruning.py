@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import RetentionStore
+    from outbox_core.operations.retention.store.events import MongoRetention
 
 MAX_QUEUED = 1_000
 _PAGE = 100
@@ -69,7 +69,7 @@ def prune_tenants(
             listed = False
 
 
-def prune_events(store: RetentionStore, runtime: Runtime, start: Pass, keep: timedelta) -> None:
+def prune_events(store: MongoRetention, runtime: Runtime, start: Pass, keep: timedelta) -> None:
     """Continue a pass over the events that are older than `keep`."""
 
     def prune(tenant_id: str) -> bool:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import Clock
     from outbox_core.engine.model.job import Job
-    from outbox_core.engine.store.protocols import EffectWriter
+    from outbox_core.engine.store.effects import MongoEffectStore
 
 _COMMIT_CHECK_S = 0.05
 
@@ -36,7 +36,7 @@ def jobs_to_check(jobs: Sequence[Job], last_revoked_at: datetime | None) -> list
     return [job for job in marked if last_revoked_at is None or job.effect.created_at <= last_revoked_at]
 
 
-def apply_revocations(effects: EffectWriter, jobs: Sequence[Job]) -> None:
+def apply_revocations(effects: MongoEffectStore, jobs: Sequence[Job]) -> None:
     """Mark jobs as revoked if their ids have been revoked since the calls were made."""
     times = effects.revocation_times([job.effect.effect_id for job in jobs])
     for job in jobs:
@@ -45,7 +45,7 @@ def apply_revocations(effects: EffectWriter, jobs: Sequence[Job]) -> None:
             job.effect = replace(effect, call=replace(effect.call, revoked=True))
 
 
-def await_commit_or_polls(effects: EffectWriter, clock: Clock, task_ids: Collection[str]) -> None:
+def await_commit_or_polls(effects: MongoEffectStore, clock: Clock, task_ids: Collection[str]) -> None:
     """Wait until no open transaction is storing one of these calls, or until every worker has polled again."""
     deadline = clock.monotonic() + PAUSE_COPY_AGE.total_seconds()
     while effects.is_uncommitted(task_ids) and clock.monotonic() < deadline:

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Enqueued, NewTask
     from outbox_core.engine.model.job import Finished
     from outbox_core.engine.settle.starting import Starting
-    from outbox_core.engine.store.protocols import Claims, EffectWriter
+    from outbox_core.engine.store.effects import MongoEffectStore
+    from outbox_core.engine.store.protocols import Claims
     from outbox_core.engine.workflows.chord_writes import Part
     from outbox_core.engine.workflows.resuming import Resumption
 
@@ -51,7 +52,7 @@ class Committed(NamedTuple):
 class CombinedCommit:
     """One attempt to store a group of outcomes with the combined command."""
 
-    def __init__(self, effects: EffectWriter, finished: Sequence[Finished]) -> None:
+    def __init__(self, effects: MongoEffectStore, finished: Sequence[Finished]) -> None:
         self._effects = effects
         self._finished = finished
         resuming = [resuming_call(one.job.effect, one.follow_ons) for one in finished]

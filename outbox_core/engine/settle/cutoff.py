@@ -21,10 +21,10 @@ from outbox_core.errors import AccessDeniedError
 
 if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
-    from outbox_core.engine.model.leases import LeaseStore
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
+    from outbox_core.engine.store.leases import MongoLeases
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -41,7 +41,7 @@ class Cutoff:
     A worker that has no such runs starts neither thread, and sends no command.
     """
 
-    def __init__(self, leases: LeaseStore, runtime: EngineRuntime, held: HeldJobs, pool: Pool) -> None:
+    def __init__(self, leases: MongoLeases, runtime: EngineRuntime, held: HeldJobs, pool: Pool) -> None:
         self._leases = leases
         self._runtime = runtime
         self._held = held

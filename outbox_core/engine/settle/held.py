@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Settlement
     from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.handles import EngineTenants
-    from outbox_core.engine.store.protocols import EffectWriter
 
 
 _DROPPED_BEFORE_THE_RUN = (DropReason.EXPIRED, DropReason.LABEL_SPENT, DropReason.CARD_GONE)
@@ -78,7 +78,7 @@ class HeldJobs:
         self,
         stores: EngineTenants,
         runtime: EngineRuntime,
-        effects_of: Callable[[Sequence[str]], EffectWriter] | None = None,
+        effects_of: Callable[[Sequence[str]], MongoEffectStore] | None = None,
     ) -> None:
         """`effects_of` returns a handle for several tenants. It is needed if one write may cover more than one."""
         self._stores = stores

@@ -55,8 +55,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.leases import Held, Lease
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
+    from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.handles import EngineStore
-    from outbox_core.engine.store.protocols import EffectWriter
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -175,5 +175,5 @@ class Recovery:
                     "reclaiming %s: this worker ran it, but no outcome was stored", effect_label(lease.effect_id)
                 )
 
-    def _effects_of(self, leases: Sequence[Lease]) -> EffectWriter:
+    def _effects_of(self, leases: Sequence[Lease]) -> MongoEffectStore:
         return self._store.group(list(dict.fromkeys(lease.tenant_id for lease in leases))).effects

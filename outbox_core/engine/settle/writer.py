@@ -46,8 +46,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Settlement
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.handles import EngineTenants
-    from outbox_core.engine.store.protocols import Claims, EffectWriter
+    from outbox_core.engine.store.protocols import Claims
     from outbox_core.engine.workflows.resuming import Resumption
 
 _log = logging.getLogger("outbox.slice")
@@ -57,7 +58,10 @@ class OutcomeWriter:
     """Writes a worker's outcomes with their follow-on tasks, and announces the work that they make due."""
 
     def __init__(
-        self, stores: EngineTenants, runtime: EngineRuntime, effects_of: Callable[[Sequence[str]], EffectWriter] | None
+        self,
+        stores: EngineTenants,
+        runtime: EngineRuntime,
+        effects_of: Callable[[Sequence[str]], MongoEffectStore] | None,
     ) -> None:
         self._stores = stores
         self._runtime = runtime
@@ -75,7 +79,7 @@ class OutcomeWriter:
         self.unblocked_queues: set[str] = set()
         """The stored queues in which an effect has received an ordering key that an outcome freed."""
 
-    def effects_of(self, jobs: Iterable[Job]) -> EffectWriter:
+    def effects_of(self, jobs: Iterable[Job]) -> MongoEffectStore:
         """Return a handle for the effects of these jobs' tenants."""
         tenant_ids = list(dict.fromkeys(job.effect.tenant_id for job in jobs))
         if len(tenant_ids) == 1 or self._effects_of is None:
@@ -176,7 +180,7 @@ class OutcomeWriter:
         return committed.checks
 
     def _commit_calls(
-        self, effects: EffectWriter, calls: Sequence[NewTask], transaction: Transaction | None
+        self, effects: MongoEffectStore, calls: Sequence[NewTask], transaction: Transaction | None
     ) -> Enqueued:
         """Store calls and, if there is a transaction, commit it."""
         with self.starting(startable_calls(calls)) as start:
@@ -194,7 +198,7 @@ class OutcomeWriter:
         due = [DueEffect(one.tenant_id, str(one.queue), effect_id=one.effect_id) for one in callers]
         hint_due(self._runtime.hints, due)
 
-    def _check_chords(self, effects: EffectWriter, checks: Mapping[tuple[str, str], NewTask]) -> None:
+    def _check_chords(self, effects: MongoEffectStore, checks: Mapping[tuple[str, str], NewTask]) -> None:
         """Check at once whether these chords are complete, so that their stored checks need not run as tasks.
 
         A chord that has ended already is skipped, and its stored check still runs.
@@ -300,7 +304,7 @@ def _claims(finished: Sequence[Finished]) -> Claims:
 
 
 def settle_with(
-    effects: EffectWriter, runtime: EngineRuntime, transaction: Transaction, finished: Sequence[Finished]
+    effects: MongoEffectStore, runtime: EngineRuntime, transaction: Transaction, finished: Sequence[Finished]
 ) -> list[NewTask]:
     """Write outcomes in a transaction, and return the calls to store with them. Raises ClaimLostError.
 
@@ -324,7 +328,7 @@ def settle_with(
     return calls
 
 
-def _has_beaten_deadline(effects: EffectWriter, finished: Finished, task: StoredEffect | None) -> bool:
+def _has_beaten_deadline(effects: MongoEffectStore, finished: Finished, task: StoredEffect | None) -> bool:
     """Return whether a call has reached its own end, after nothing but its deadline had asked it to stop."""
     if task is None or not task.is_overdue or not finished.settlement.is_end:
         return False

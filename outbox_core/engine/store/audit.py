@@ -32,13 +32,20 @@ _AT_ONCE = 1_000
 
 
 class MongoAuditLog:
-    """The AuditLog in MongoDB."""
+    """Immutable records in run_audit. Every call may raise TransientError.
+
+    The AuditLog in MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._tenant = tenant_id
         self._audit = database[AUDIT]
 
     def record(self, event: LifecycleEvent, by: str, why: str, transaction: Transaction) -> None:
+        """Record a change in the transaction, with the event type as its code.
+
+        Raises ContentionError if another writer has already recorded the event.
+        """
         require_own(self._tenant, event.tenant_id, "an event")
         detail: dict[str, str | int] = {"event_id": event.event_id, "sequence": event.sequence}
         if not write_audit(
@@ -55,6 +62,7 @@ class MongoAuditLog:
             raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
 
     def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction, **detail: str) -> None:
+        """Record an operator's request in the transaction, unless that operation has been recorded."""
         key = join_key(code, request.operation)
         if audited(transaction, self._tenant, [key]):
             return
@@ -66,7 +74,10 @@ class MongoAuditLog:
             raise ContentionError(f"the audit record of {subject} was written concurrently")
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
-        """Malformed documents are skipped."""
+        """Return audit records, newest first.
+
+        Malformed documents are skipped.
+        """
         asked = {name: value for name, value in (("code", code), ("subject", subject)) if value is not None}
         query = {"tenant_id": self._tenant, **asked}
         with translated():
@@ -79,6 +90,7 @@ class MongoAuditLog:
         return records
 
     def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
+        """Return the subjects in `among` that have a record with one of `codes`."""
         query = {"tenant_id": self._tenant, "subject": {"$in": list(among)}, "code": {"$in": list(codes)}}
         with translated():
             found = self._audit.find(query, {"_id": 0, "subject": 1}).hint("by_subject").batch_size(_AT_ONCE)

@@ -132,6 +132,7 @@ class EffectCollections:
                 self._in(transaction, collection).bulk_write(writes, session=session_of(transaction))
 
     def stored(self, effect_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, StoredEffect]:
+        """Return the effects with these ids, omitting missing ones."""
         if transaction is None:
             documents = list(self._by_ids(EFFECTS, effect_ids).values())
         else:

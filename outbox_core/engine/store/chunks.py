@@ -49,6 +49,7 @@ class ChunkWrites(EffectCollections):
     """
 
     def store_chunks(self, chunks: Iterable[Chunk], keep: timedelta = CHUNK_CHECK) -> None:
+        """Store the pieces of large values for at least `keep`. `enqueue` stores the chunks of its calls itself."""
         times = {"check_at": self._now() + keep}
         if keep > CHUNK_CHECK:  # A later write resets `check_at`, but must not shorten `keep`.
             times[KEPT_UNTIL] = times["check_at"]
@@ -67,6 +68,7 @@ class ChunkWrites(EffectCollections):
         self._set_in(None, CHUNKS, documents)
 
     def chunks(self, chunk_ids: Sequence[str]) -> Mapping[str, str]:
+        """Return the text of each of these chunks that exists."""
         query = {"_id": {"$in": list(chunk_ids)}, "tenant_id": self._tenant}
         # A new primary's majority snapshot may be older than the write.
         found = self._find(CHUNKS, query, ["data"], hint=[("_id", 1)], latest=True)

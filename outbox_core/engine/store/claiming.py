@@ -108,6 +108,25 @@ class Claiming(EffectCollections):
         skipped: Collection[Unrunnable] = (),
         slowed: Collection[WorkKind] = (),
     ) -> Claim:
+        """Claim up to `limit` due pending effects of a stored queue under a new `claim_id`, by rank and due time.
+
+        The effects under the name `default_queue` and those that are stored without a name are one queue.
+
+        If the first effect was reclaimed, it is claimed alone, so that an effect that kills its worker does not
+        interrupt the same other effects each time (E28). Otherwise the claim is filled with effects that were not
+        reclaimed. The claim omits the `skipped` tasks and the `slowed` work. If `suspects` is false, it also omits the
+        effects that have `is_suspect`.
+
+        `crowded` reduces contention between workers: if four times `limit` effects are due, an eighth of the claim is
+        the oldest ones and the rest is a sample. `Claim.lost` reports contention.
+
+        Undecodable effects are dead-lettered without blocking the rest. If nothing is due, the effects that can never
+        become due are dead-lettered. `Claim.dead_lettered` counts both. If the response to the write is lost, the
+        method finds out what it has claimed before it returns.
+
+        With `reserved`, the candidates were chosen beforehand. The claim then changes nothing if it reaches the server
+        more than CLAIM_ARRIVAL after the reservation.
+        """
         claim_id = reserved.claim_id if reserved else self._entropy.token()
         window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
         may_be_parked = reserved is not None and reserved.may_be_parked
@@ -322,12 +341,18 @@ class Claiming(EffectCollections):
     def release(
         self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False, interrupted: bool | None = None
     ) -> int:
+        """Make claimed effects pending again without an outcome. Return how many of them the claim still held.
+
+        They keep their due order, and use no attempt. `interrupted` says whether their runs had started, or is None if
+        the caller does not know. Locked effects are treated as in `settle_claims`.
+        """
         ids = list(effect_ids)
         values = TransitionValues(interrupted=interrupted is True, unstarted=interrupted is False)
         write = partial(self._move, states.RELEASE, ids, values, claim.claim_id)
         return self._write_claimed(ids, write, had_conflict=had_conflict)
 
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
+        """Return the ids that have a successful run record."""
         ids = list(effect_ids)
         query = {"_id": {"$in": ids}, "tenant_id": self._tenant, "finished_at": {"$type": "date"}, "error": None}
         recorded = frozenset(ids_of(self._find(RUNS, query, ["_id"], hint=BY_ID, batch_size=len(ids) + 1)))
@@ -345,6 +370,7 @@ class Claiming(EffectCollections):
         return launch_ids & marked
 
     def next_in_queue(self, queue: str, limit: int, default_queue: str = "") -> Sequence[str]:
+        """Return the ids of the first due effects of a stored queue, in the order in which they would be claimed."""
         query = self._due_filter(one_queue(queue, default_queue), suspects=True)
         found = self._find(EFFECTS, query, ["_id"], hint="queued", sort=CLAIM_ORDER, limit=limit, batch_size=limit + 1)
         return ids_of(found)

@@ -38,6 +38,7 @@ class CombinedWrites(OutcomeWrites):
     """The methods of `EffectWriter` that store outcomes, insert calls and resume waiting callers together."""
 
     def suspended_tasks(self, effect_ids: Collection[str]) -> Mapping[str, SuspendedTask]:
+        """Return the given tasks that are pending and have steps, omitting revoked, unique and malformed ones."""
         query: dict[str, Any] = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants, **_NOT_REVOKED}
         query |= {"state": State.PENDING.value, "unique_key": None}
         found = {}
@@ -57,6 +58,11 @@ class CombinedWrites(OutcomeWrites):
         resumptions: Sequence[Resumption],
         holders: Mapping[str, Holder],
     ) -> Enqueued | None:
+        """Settle effects, insert calls and resume callers in one command. Tasks in `holders` are stored as claimed.
+
+        Returns None if an effect was revoked or lost, a call exists or is refused, or a caller has changed. The
+        transaction must then be aborted.
+        """
         now = self._now()
         documents = [task_document(call, now, {}, 0) for call in calls]
         claimed = [one.as_claimed(now) for one in resumptions if one.caller.effect.task_id in holders]

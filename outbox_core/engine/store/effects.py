@@ -74,7 +74,10 @@ class MongoEffectStore(
     UndoWrites,
     Chords,
 ):
-    """An `EffectStore` for one tenant, or an `EffectWriter` for several."""
+    """The methods of `EffectStore` that also work across a group of tenants.
+
+    An `EffectStore` for one tenant, or an `EffectWriter` for several.
+    """
 
     def enqueue(
         self,
@@ -85,6 +88,16 @@ class MongoEffectStore(
         in_application: bool = False,
         marks: bool = True,
     ) -> Enqueued:
+        """Store calls of tasks, after applying the writes to chords that they carry.
+
+        A call whose id exists changes nothing and aborts no transaction, unless it takes over the id of a replaced
+        task. Unique calls need a transaction, and raise ContentionError if another transaction uses their key or a
+        worker claims their task. A new task whose id is in `holders` is stored as claimed.
+
+        `in_application` means that the transaction is the application's. It may be open for long, so no ordering key is
+        locked in it. If `marks` is also true, the tasks are marked `in_transaction`, so that their claims look for
+        revocations that preceded the commit.
+        """
         for task in tasks:
             self._require_own(task)
         if transaction is not None and is_in_memory(transaction) and not is_stand_in(self._database):
@@ -184,18 +197,23 @@ class MongoEffectStore(
         return {by_id[old["_id"]][0].task_id for old in found}
 
     def estimated_now(self) -> datetime:
+        """Return the server time, up to one round trip early."""
         return self._now()
 
     def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
+        """Stop a limiter from granting permits for `length`. A longer hold that is in force is not shortened."""
         MongoLimiters(self._database).hold(key, length, by)
 
     def wake_lines(self, keys: Sequence[str]) -> None:
+        """Make the lines of these limiters due, and renew the turns that have expired while they slept."""
         MongoLimiters(self._database).wake(keys)
 
     def remaining_hold(self, key: str) -> timedelta:
+        """Return how much longer a limiter is stopped by `hold_limiter`, or zero."""
         return MongoLimiters(self._database).remaining_hold(key)
 
     def check(self, effect: NewEffect) -> None:
+        """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""
         require_own(self._tenant, effect.tenant_id, "an effect")
         try:
             if effect.attributes is not None:
@@ -208,6 +226,15 @@ class MongoEffectStore(
     def materialize(
         self, effects: Sequence[NewEffect], now: datetime, transaction: Transaction | None = None
     ) -> frozenset[str]:
+        """Insert effects with the creation time `now`, and return the ids of the new ones. Idempotent.
+
+        Existing effects are unchanged, in any state. An effect can carry a call, whose id is also returned if the call
+        was stored. In a transaction, no call is stored.
+
+        Returns only once every effect is durable on a majority. Raises RowsRefusedError if the store permanently
+        rejects some, and TransientError for any other failure, including a write concern error. The caller advances its
+        cursor in the event log next, and must not move it beyond effects that a failover could roll back (E12).
+        """
         for effect in effects:
             if effect.tenant_id not in self._others:
                 require_own(self._tenant, effect.tenant_id, "an effect")

@@ -9,13 +9,13 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import OwnTransactions
-    from outbox_core.engine.limits.limiters import LimiterStore
-    from outbox_core.engine.limits.lines import LineStore
-    from outbox_core.engine.limits.survey import Surveys
-    from outbox_core.engine.model.leases import LeaseStore
-    from outbox_core.engine.model.workers import WorkerStore
+    from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
+    from outbox_core.engine.limits.store.lines_mongo import MongoLines
+    from outbox_core.engine.limits.store.survey_mongo import MongoSurveys
     from outbox_core.engine.pauses.scopes import PauseReads, Scope
-    from outbox_core.engine.store.protocols import EffectStore, EffectWriter
+    from outbox_core.engine.store.effects import MongoEffectStore
+    from outbox_core.engine.store.leases import MongoLeases
+    from outbox_core.engine.store.workers import MongoWorkers
 
 
 class EngineTenant(Protocol):
@@ -26,7 +26,7 @@ class EngineTenant(Protocol):
         """The tenant's id."""
 
     @property
-    def effects(self) -> EffectStore:
+    def effects(self) -> MongoEffectStore:
         """The tenant's effects."""
 
     @property
@@ -45,7 +45,7 @@ class EngineGroup(Protocol):
     """A handle for several tenants, so that their work shares commands."""
 
     @property
-    def effects(self) -> EffectWriter:
+    def effects(self) -> MongoEffectStore:
         """The effects of these tenants."""
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
@@ -56,7 +56,7 @@ class EngineMaintenance(Protocol):
     """The operations that span tenants."""
 
     @property
-    def leases(self) -> LeaseStore:
+    def leases(self) -> MongoLeases:
         """The leases of all tenants' effects."""
 
     def estimated_now(self) -> datetime:
@@ -75,19 +75,19 @@ class EngineStore(Protocol):
         """The pauses of all tenants."""
 
     @property
-    def limiters(self) -> LimiterStore:
+    def limiters(self) -> MongoLimiters:
         """The stored state of concurrency and rate limits."""
 
     @property
-    def surveys(self) -> Surveys:
+    def surveys(self) -> MongoSurveys:
         """The reads of claims under limits."""
 
     @property
-    def lines(self) -> LineStore:
+    def lines(self) -> MongoLines:
         """The lines of the calls that wait for full keys."""
 
     @property
-    def workers(self) -> WorkerStore:
+    def workers(self) -> MongoWorkers:
         """The reports that workers store about themselves."""
 
     def tenant(self, tenant_id: str) -> EngineTenant:

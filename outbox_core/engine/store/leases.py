@@ -27,22 +27,35 @@ if TYPE_CHECKING:
 
 
 class MongoLeases:
-    """A `LeaseStore` on MongoDB."""
+    """The store's methods for the leases of all tenants. Each may raise TransientError.
+
+    A `LeaseStore` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
         self._effects = database.get_collection(EFFECTS, codec_options=TOLERANT, read_concern=LOCAL)
 
     def overdue(self, within: timedelta) -> Sequence[Lease]:
+        """Return up to MAX_OVERDUE leases that have ended or will end `within` this time.
+
+        It is one command, which reads no other effects. It sees renewals that are not on a majority yet.
+        """
         fields = {**dict.fromkeys(LEASE_FIELDS, 1), "now": NOW}
         with translated():
             found = self._effects.find(overdue_filter(within), fields).hint("due")
             return decode_leases(found.limit(MAX_OVERDUE).batch_size(MAX_OVERDUE + 1))
 
     def check_writes(self) -> None:
+        """Check that MongoDB accepts writes, by changing one small document and waiting until a majority has it."""
         with translated():
             self._database["ticks"].update_one({"_id": "write_check"}, {"$set": {"write": ObjectId()}}, upsert=True)
 
     def record_ends(self, worker: str, ends: Ends) -> None:
+        """Record which runs a worker ends when it cannot renew them, so that reclaiming their effects uses no attempt.
+
+        A worker that has lost its connection looks the same as one that the effect has killed. Each effect is therefore
+        spared at most MAX_EFFECT_ATTEMPTS times.
+        """
         with translated():
             self._database[WORKERS].update_one({"_id": worker}, ends_update(ends), upsert=True)

@@ -48,7 +48,10 @@ _CACHE_SIZE_KEPT_S = 60.0
 
 
 class MongoMaintenance:
-    """The Maintenance operations in MongoDB."""
+    """Every call may raise TransientError. Pages of tenants are in ascending order after `after`.
+
+    The Maintenance operations in MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], limits: Limits) -> None:
         self._database = database
@@ -65,6 +68,7 @@ class MongoMaintenance:
         return estimated_now(self._database)
 
     def cache_bytes(self) -> int | None:
+        """Return the size of MongoDB's cache, or None if the server does not say. Raises no store error."""
         if is_stand_in(self._database):
             return None
         if time.monotonic() - self._cache_read_at < _CACHE_SIZE_KEPT_S:
@@ -91,6 +95,7 @@ class MongoMaintenance:
         return result.modified_count == 1 or result.upserted_id is not None
 
     def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
+        """Return tenants whose undrained flag is set. Idle tenants add no cost."""
         query = {"undrained": True, "tenant_id": {"$gt": after}}
         with translated():
             found = self._tolerant("event_sequences").find(query, {"_id": 0, "tenant_id": 1})
@@ -98,6 +103,7 @@ class MongoMaintenance:
         return [tenant for tenant in tenants if is_id(tenant)]
 
     def due_tenants(self) -> Sequence[str]:
+        """Return tenants with a live effect that is due or can never become due, longest due first."""
         if self._now_if_any_due() is None:
             return []
         due: dict[str, float] = {}
@@ -129,10 +135,16 @@ class MongoMaintenance:
         return found["now"] if found else None
 
     def tenants_to_unblock(self) -> Sequence[str]:
+        """Return the tenants with an ordering key that has changed since it was last checked."""
         query = {"tenant_id": {"$gt": ""}, "key_changed": True}
         return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "key_changed")))
 
     def due_queues(self, for_s: float = 0, *, with_default: bool = False) -> Mapping[str, Sequence[str]]:
+        """Return the tenants with an effect that has been due for `for_s` seconds, for each named queue with any.
+
+        `with_default` adds the default queue, as "". It also lists the tenants with a malformed due time in any queue,
+        because a claim that finds nothing dead-letters those effects.
+        """
         now = self._now_if_any_due()
         if now is None:
             return {}
@@ -142,6 +154,7 @@ class MongoMaintenance:
         return {queue: tenants for queue, tenants in queues.items() if tenants}
 
     def unfinished_tenants(self) -> Sequence[str]:
+        """Return tenants with a pending, claimed or paused effect."""
         return sorted(filter(is_id, self._with_effects(UNFINISHED, {"$gt": ""})))
 
     def _with_effects(self, states: Iterable[State], tenant_ids: Mapping[str, str]) -> set[str]:
@@ -154,12 +167,17 @@ class MongoMaintenance:
         }
 
     def remember_revoked(self, keys: Sequence[str], ahead: timedelta | None = None) -> None:
+        """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`.
+
+        With `ahead`, they are early revocations, which also apply to the calls that are made within that time.
+        """
         early = {"$set": {UNTIL: self.estimated_now() + ahead}} if ahead else {}
         writes = [UpdateOne({"_id": key}, {"$currentDate": {"at": True}, **early}, upsert=True) for key in keys]
         with translated():
             self._database["revocations"].bulk_write(writes)
 
     def check_chunks(self, limit: int) -> int:
+        """Check up to `limit` due chunks, and remove those that nothing lists. Returns how many were checked."""
         chunks = self._tolerant(CHUNKS)
         now = self.estimated_now()
         due = {"check_at": {"$lte": now}}  # A sender's write postpones the check, even after this read.
@@ -188,25 +206,33 @@ class MongoMaintenance:
         return {one: task["done_at"] + DONE_TTL for task in tasks for one in page_ids.intersection(task[CHUNKS])}
 
     def forget_revoked(self, keys: Sequence[str]) -> None:
+        """Withdraw stored revocations."""
         with translated():  # The roles of workers may not remove them. The TTL index does.
             self._database["revocations"].update_many(revocations_filter(keys), {"$set": {"at": EPOCH}})
 
     def has_audited(self, by: str, why: str, since: datetime) -> bool:
+        """Return whether any tenant has an audit record with an operator's reason, from a time on."""
         query = {"tenant_id": {"$gt": ""}, "at": {"$gte": since}, "by": by, "why": why}
         with translated():
             return self._database[AUDIT].find_one(query, {"_id": 1}, hint="by_time") is not None
 
     def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
+        """Return the keys that `remember_revoked` has stored."""
         with translated():
             return revocation_times(self._tolerant("revocations").find(revocations_filter(keys)))
 
     def revoked_within(self, age: timedelta, limit: int) -> Sequence[str]:
+        """Return the keys of up to `limit` revocations that are younger than `age`, the latest first."""
         recent = {"at": {"$gt": self.estimated_now() - age}}
         with translated():
             found = self._tolerant("revocations").find(recent, sort=[("at", -1)], limit=limit, batch_size=limit + 1)
             return list(revocation_times(found))
 
     def past_deadline(self, now: datetime, limit: int, *, is_indexed: bool = True) -> Sequence[StoredEffect]:
+        """Return the ids and tenants of up to `limit` tasks whose deadlines have passed.
+
+        Unless the schema step `deadlines` `is_indexed`, this reads every unfinished effect.
+        """
         query = deadline_passed(now)
         if is_indexed:
             return self._to_sweep(query, "deadlines", limit)
@@ -216,6 +242,7 @@ class MongoMaintenance:
         return found[:limit]
 
     def missed_undos(self, limit: int) -> Sequence[StoredEffect]:
+        """Return the ids and tenants of up to `limit` tasks that have ended without the undo that they may need."""
         return [task for query in UNDO_MISSED for task in self._to_sweep(query, "missed_undos", limit)][:limit]
 
     def _to_sweep(self, query: Mapping[str, Any], index: str, limit: int) -> Sequence[StoredEffect]:
@@ -227,17 +254,23 @@ class MongoMaintenance:
             return [StoredEffect(one) for one in found if is_id(one["tenant_id"])]
 
     def forget_deadlines(self, tenant_id: str, effect_ids: Sequence[str], now: datetime) -> None:
+        """Remove the deadlines of these tasks that had passed at `now`, so that `past_deadline` omits them."""
         query = {"_id": {"$in": list(effect_ids)}, "tenant_id": tenant_id, **deadline_passed(now)}
         with translated():
             self._database[EFFECTS].update_many(query, {"$unset": {DEADLINE_AT: ""}}, hint=BY_ID)
 
     def mark_undo_checked(self, tenant_id: str, tasks: Sequence[StoredEffect]) -> None:
+        """Make `missed_undos` omit these tasks, unless they have changed since they were read."""
         for task in tasks:
             unchanged = {"_id": {"$in": [task.effect_id]}, "tenant_id": tenant_id, "updated_at": task.updated_at}
             with translated():
                 self._database[EFFECTS].update_one(unchanged, {"$set": {UNDO_CHECKED: True}}, hint=BY_ID)
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
+        """Return unflagged tenants whose counter is ahead of their cursor, and the last tenant scanned.
+
+        Scans up to `limit` counters after `after`. The second value is "" when none remain.
+        """
         join = {"from": "trigger_cursors", "localField": "_id", "foreignField": "_id", "as": "cursor"}
         is_ahead = {"$gt": [_number("last_seq"), _number("reached")]}
         lagging = [
@@ -264,6 +297,7 @@ class MongoMaintenance:
         return due_consumers(self._database, self._limits, consumer_ids, hold, limit)
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
+        """Return tenants that have a log, a cursor or effects."""
         tenants: set[str] = set()
         with translated():
             for collection in ("event_sequences", "trigger_cursors"):

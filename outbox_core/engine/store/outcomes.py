@@ -53,6 +53,17 @@ class OutcomeWrites(EffectCollections):
     """The methods of `EffectStore` that settle effects, in batches or inside a transaction."""
 
     def settle_claims(self, claims: Claims, *, had_conflict: bool = False, workflows: Sequence[str] = ()) -> Settled:
+        """Store the outcomes of claimed effects: first the run records, then the effects' new states.
+
+        An effect must appear only once. The call can be repeated after a lost response: an effect that is already in
+        its new state under the same claim counts as `owned`. A run record overwrites only one from the same or an older
+        claim.
+
+        If an effect is locked, it raises WriteConflictError after a second. It does so at once with `had_conflict`,
+        which says that an earlier try has met a lock.
+
+        `workflows` has the ids of ending tasks, for which the same command finds out whether any has a signal.
+        """
         expected = {
             effect_id: (claim.claim_id, settlement.edge.target)
             for claim, settlements in claims
@@ -151,10 +162,18 @@ class OutcomeWrites(EffectCollections):
         return effect.tenant_id if effect.tenant_id in self._others else self._tenant
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
+        """Mark the effect's labels as consumed, in the transaction that removes them.
+
+        Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
+        """
         with translated():
             self._transition_in(transaction, claim, effect_id, Settlement(edge=states.MARK_CONSUMED))
 
     def settle_in(self, transaction: Transaction, claims: Claims) -> Marked:
+        """Settle effects as `settle_claims` does, but in a transaction, and including the tasks with undos.
+
+        Raises ClaimLostError if a claim no longer holds its effect. The caller must then abort the transaction.
+        """
         session = session_of(transaction)
         ids = [effect_id for _, settlements in claims for effect_id in settlements]
         try:

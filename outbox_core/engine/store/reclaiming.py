@@ -52,6 +52,7 @@ class Reclaiming(EffectCollections):
     """The methods of `EffectStore` that renew leases, reclaim effects and record which workers were asked to stop."""
 
     def renew_claims(self, held: Collection[Held], lease: timedelta) -> Renewal:
+        """Renew the leases of any number of claims in one command, as `renew` does. Locked effects are skipped."""
         update = edge_update(states.RENEW, TransitionValues(duration=lease))
 
         def write(effect_ids: Collection[str]) -> int:
@@ -70,6 +71,12 @@ class Reclaiming(EffectCollections):
         return Renewal(frozenset(one for one in held if one.effect_id not in skipped) - lost, lost)
 
     def reclaim(self, *, except_worker: str = "", only: Collection[str] | None = None) -> int:
+        """Make effects with expired leases pending again, at their original due times. Return the count.
+
+        It reclaims the effects in `only`, or else up to CLAIM_BATCH. It skips locked effects, and those claimed by
+        `except_worker`. A killed worker's effects also wait for their leases to expire, because a dead worker cannot be
+        told from a slow one.
+        """
         expired = self._expired(except_worker, only)
         if not expired:
             return 0
@@ -127,6 +134,10 @@ class Reclaiming(EffectCollections):
         return tuple({str(worker) for workers in lists if isinstance(workers, list) for worker in workers})
 
     def mark_shutdown(self, worker: str) -> None:
+        """Record that a worker was asked to stop, so that reclaiming its effects uses no attempt.
+
+        The effects themselves are not written, because that would abort their transactions.
+        """
         earlier = {"$cond": [{"$isArray": "$stopped_workers"}, "$stopped_workers", []]}
         workers = {"$slice": [{"$concatArrays": [earlier, [{"$literal": worker}]]}, -MAX_STOPPED_WORKERS]}
         update = [{"$set": {"tenant_id": {"$literal": self._tenant}, "stopped_workers": workers}}]
@@ -134,6 +145,7 @@ class Reclaiming(EffectCollections):
             self._database["tenant_slots"].update_one({"_id": self._tenant}, update, upsert=True)
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
+        """Extend the lease of each effect that the claim still holds to at least `lease` from now. Return the count."""
         return self._move(states.RENEW, effect_ids, TransitionValues(duration=lease), claim.claim_id)
 
     def _expired(self, except_worker: str, only: Collection[str] | None) -> Sequence[Mapping[str, Any]]:

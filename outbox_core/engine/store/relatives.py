@@ -92,6 +92,7 @@ class RelativeWrites(EffectCollections):
     def relatives(
         self, task_ids: Sequence[str], transaction: Transaction | None = None, *, with_message: bool = False
     ) -> Sequence[StoredEffect]:
+        """Return tasks' names, and the stored fields that link them to their chords, calls, replacements and undos."""
         keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]
         fields = [*_FIELDS, *_MESSAGE_FIELDS] if with_message else _FIELDS
         return list(map(StoredEffect, self._read(self._with_ids(keys), fields, transaction)))
@@ -99,6 +100,13 @@ class RelativeWrites(EffectCollections):
     def revoke(
         self, task_ids: Sequence[str], *, terminate: bool = False, without_undo: bool = False, in_bulk: bool = False
     ) -> Sequence[Revoked]:
+        """Mark tasks as revoked if they are unfinished, or are replaced and still wait for their canvas.
+
+        Waiting tasks become due, so that a worker drops them. With `terminate`, the runs of claimed tasks are ended.
+        With `without_undo`, their undos are not called.
+
+        With `in_bulk`, the tasks get BULK_UNDO_RANK.
+        """
         marks = stop_marks(terminate=terminate, without_undo=without_undo)
         if in_bulk:
             marks.append({"$set": {"rank": BULK_UNDO_RANK}})
@@ -128,6 +136,7 @@ class RelativeWrites(EffectCollections):
             self._update_all({**self._with_ids(continued), **CONTINUED}, [{"$set": ended}, *marks])
 
     def end_replaced(self, task_ids: Sequence[str]) -> Sequence[str]:
+        """End the given replaced tasks as revoked, if their canvas has no unfinished task. Return the ended ids."""
         rows = self.relatives(task_ids)
         # A retry of their caller may have started the chain again.
         stopped = [row for row in rows if row.is_continued and not self._has_unfinished(row)]
@@ -135,6 +144,7 @@ class RelativeWrites(EffectCollections):
         return [split_key(row.effect_id)[-1] for row in stopped]
 
     def close_replaced(self, task_ids: Sequence[str]) -> None:
+        """End the given replaced tasks without revoking them, because no durable task will take over their ids."""
         keys = [task_key(self._tenant, task_id) for task_id in task_ids]
         self._update_all({**self._with_ids(keys), **CONTINUED}, [{"$set": {"done_at": NOW, "updated_at": NOW}}])
 
@@ -156,6 +166,11 @@ class RelativeWrites(EffectCollections):
         cause: TransitionValues,
         receipts: Mapping[str, str] | None = None,
     ) -> None:
+        """Make the ended tasks in `effect_ids` due again, and reopen the replaced tasks in `replaced_ids`.
+
+        A reopened task waits again for its canvas to take over its id. `receipts` has a new value of RECEIPTS_OF for
+        some of the tasks, by effect id.
+        """
         if effect_ids:
             update = edge_update(states.RERUN, cause)
             if receipts:

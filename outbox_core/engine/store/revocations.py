@@ -26,6 +26,7 @@ class Revocations(EffectCollections):
     """The methods of `EffectWriter` that read stored revocations and detect uncommitted calls."""
 
     def revocation_times(self, effect_ids: Collection[str]) -> Mapping[str, datetime]:
+        """Return the time of the latest revocation of each of these tasks, omitting any that were never revoked."""
         keys = self._keys(effect_ids, ALL_TENANTS, ALREADY_CALLED)
         wanted = [key for own in keys.values() for key in own]
         found = self._find(REVOCATIONS, revocations_filter(wanted), hint=BY_ID, batch_size=2 * len(wanted) + 1)
@@ -34,6 +35,7 @@ class Revocations(EffectCollections):
         return {effect_id: max(applying) for effect_id, applying in times.items() if applying}
 
     def revoked_early(self, effect_ids: Collection[str]) -> Collection[str]:
+        """Return those of the tasks whose ids have an early revocation that has not ended."""
         keys = self._keys(effect_ids, ALL_TENANTS)
         wanted = [key for own in keys.values() for key in own]
         query = {"_id": {"$in": wanted}, UNTIL: {"$gte": self._now()}}
@@ -47,6 +49,7 @@ class Revocations(EffectCollections):
         return {one: [one, *(task_key(scope, split_key(one)[-1]) for scope in scopes)] for one in own}
 
     def is_uncommitted(self, task_ids: Collection[str]) -> bool:
+        """Return whether an open transaction has stored one of these calls. Up to 1,000 ids and tenants are tried."""
         tried = islice(product((self._tenant, *self._others), task_ids), _MAX_TRIALS)
         documents = [{"_id": task_key(tenant_id, task_id), "tenant_id": tenant_id} for tenant_id, task_id in tried]
         return not can_upsert(self._effects, documents)

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
     from outbox_core.operations.tasks.store.search import MongoSearch
     from outbox_core.operations.tasks.store.workflows import MongoWorkflows
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.store.declarations import MongoDeclarations
     from outbox_core.subscriptions.store.group import MongoGroup
     from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions, SubscriptionHistory
@@ -61,7 +61,10 @@ _CACHED_HANDLES = 1_024
 
 
 class MongoStore:
-    """The Store over a database handle from `client.connect`."""
+    """All tenants of one database.
+
+    The Store over a database handle from `client.connect`.
+    """
 
     def __init__(
         self,
@@ -85,6 +88,10 @@ class MongoStore:
         self._writer = lru_cache(maxsize=_CACHED_HANDLES)(self._new_writer)
 
     def writer(self, tenant_ids: Sequence[str]) -> MongoEffectStore:
+        """Return what stores these tenants' calls. Raises InvalidInputError for an invalid id. No I/O.
+
+        Unlike `tenant` and `group`, it loads no feature's store, which a process that only sends tasks does not need.
+        """
         valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
         return self._writer(*valid) if len(valid) == 1 else self._new_writer(*valid)
 
@@ -92,6 +99,7 @@ class MongoStore:
         return MongoEffectStore(self.database, tenant_id, self._limits, self._clock, self._entropy, others)
 
     def tenant(self, tenant_id: str) -> TenantStore:
+        """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""
         return self._handle(require_id(tenant_id, "tenant"))
 
     def _new_handle(self, tenant_id: str) -> TenantStore:
@@ -130,6 +138,7 @@ class MongoStore:
         )
 
     def group(self, tenant_ids: Sequence[str]) -> MongoGroup:
+        """Return a handle for several tenants. Raises InvalidInputError for an invalid id. No I/O."""
         from outbox_core.subscriptions.store.group import MongoGroup
 
         valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
@@ -143,116 +152,136 @@ class MongoStore:
 
     @cached_property
     def search(self) -> MongoSearch:
+        """Lookups across tenants."""
         from outbox_core.operations.tasks.store.search import MongoSearch
 
         return MongoSearch(self.database, self.parameters)
 
     @cached_property
     def events(self) -> MongoEventSearch:
+        """Reads of the events of all tenants, and of their work."""
         from outbox_core.operations.events.store.search import MongoEventSearch
 
         return MongoEventSearch(self.database)
 
     @cached_property
     def results(self) -> MongoResults:
+        """The storage of the result backend."""
         from outbox_core.tasks.store.results import MongoResults
 
         return MongoResults(self.database)
 
     @cached_property
     def unreached(self) -> MongoUnreached:
+        """The tasks that canvases will call later, and their revocations."""
         from outbox_core.tasks.store.unreached import MongoUnreached
 
         return MongoUnreached(self.database)
 
     @cached_property
     def output(self) -> MongoOutput:
+        """The output of all tenants' tasks."""
         from outbox_core.tasks.output.store.pages import MongoOutput
 
         return MongoOutput(self.database)
 
     @cached_property
     def output_flusher(self) -> Flusher:
+        """Stores the output that this process writes."""
         return Flusher(self.output)
 
     @cached_property
     def output_poller(self) -> OutputPoller:
+        """Reads the output that this process waits for."""
         return OutputPoller(self.output)
 
     @cached_property
     def event_feed(self) -> MongoEventFeed:
+        """The reads of the processes that follow events."""
         from outbox_core.events.store.feed import MongoEventFeed
 
         return MongoEventFeed(self.database)
 
     @cached_property
     def workflows(self) -> MongoWorkflows:
+        """Reads of related tasks and chords."""
         from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 
         return MongoWorkflows(self.database)
 
     @cached_property
     def schedules(self) -> MongoSchedules:
+        """The cron schedules of all tenants."""
         from outbox_core.events.store.schedules import MongoSchedules
 
         return MongoSchedules(self.database)
 
     @cached_property
     def task_schedules(self) -> MongoTaskSchedules:
+        """The schedules of tasks, of all tenants."""
         from outbox_core.tasks.periodic.store import MongoTaskSchedules
 
         return MongoTaskSchedules(self.database)
 
     @cached_property
     def declarations(self) -> MongoDeclarations:
+        """The subscriptions that tasks declare for all tenants."""
         from outbox_core.subscriptions.store.declarations import MongoDeclarations
 
         return MongoDeclarations(self.database)
 
     @cached_property
     def maintenance(self) -> MongoMaintenance:
+        """Operations that span tenants."""
         from outbox_core.engine.store.maintenance import MongoMaintenance
 
         return MongoMaintenance(self.database, self._limits)
 
     @cached_property
     def limit_admin(self) -> MongoLimitAdmin:
+        """The reads and writes of the operators of limits."""
         from outbox_core.operations.limits.store.changes import MongoLimitAdmin
 
         return MongoLimitAdmin(self.database)
 
     @cached_property
     def limited_calls(self) -> MongoLimitedCalls:
+        """The calls that wait for limits, as operators see them."""
         from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 
         return MongoLimitedCalls(self.database)
 
     @cached_property
     def future_times(self) -> MongoFutureTimes:
+        """The times that were stored before the server's clock went back."""
         from outbox_core.operations.health.store.future_times import MongoFutureTimes
 
         return MongoFutureTimes(self.database)
 
     @cached_property
     def write_probe(self) -> MongoWriteProbe:
+        """Tells operators whether the database takes writes."""
         from outbox_core.operations.health.store.write_probe import MongoWriteProbe
 
         return MongoWriteProbe(self.database, self._limits, self._clock)
 
     @cached_property
     def metrics(self) -> MongoMetricsStore:
+        """Deployment-wide metrics."""
         from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 
         return MongoMetricsStore(self.database)
 
     @cached_property
     def pauses(self) -> MongoPauses:
+        """The pauses of all tenants."""
         from outbox_core.events.store.pauses import MongoPauses
 
         return MongoPauses(self.database, self._limits, self._clock, self._entropy, self.transactions)
 
     @cached_property
     def all_tenants(self) -> MongoSubscriptions:
+        """The subscriptions under the tenant ALL_TENANTS. Change the declared ones only through `declarations`."""
         from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
         return MongoSubscriptions(self.database, ALL_TENANTS, self._history, self.pauses)
@@ -281,7 +310,7 @@ def _free_locks() -> None:
 os.register_at_fork(before=import_all_parts, after_in_child=_free_locks)
 
 
-def driver_database(store: Store) -> Database[dict[str, Any]]:
+def driver_database(store: MongoStore) -> Database[dict[str, Any]]:
     """Return the driver's database, for the commands that administer or check MongoDB itself."""
     if not isinstance(store, MongoStore):
         raise InvariantError(f"{type(store).__name__} has no MongoDB database")

@@ -17,12 +17,12 @@ if TYPE_CHECKING:
     from outbox_core.engine.keys.staged import StagedKey
     from outbox_core.engine.model.effect import NewEffect
     from outbox_core.engine.model.hints import Hints
-    from outbox_core.engine.store.protocols import EffectWriter
+    from outbox_core.engine.store.effects import MongoEffectStore
 
 _log = logging.getLogger("outbox.ordering")
 
 
-def hint_effects(writer: EffectWriter, hints: Hints, effects: Collection[NewEffect], now: datetime) -> None:
+def hint_effects(writer: MongoEffectStore, hints: Hints, effects: Collection[NewEffect], now: datetime) -> None:
     """Announce new effects, and unblock those with an ordering key."""
     due: dict[tuple[str, str, float], None] = {}
     for effect in effects:
@@ -38,7 +38,7 @@ def hint_effects(writer: EffectWriter, hints: Hints, effects: Collection[NewEffe
 
 
 def unblock(
-    writer: EffectWriter,
+    writer: MongoEffectStore,
     hints: Hints,
     effect_ids: Collection[str] = (),
     on_staged: Callable[[StagedKey], object] | None = None,

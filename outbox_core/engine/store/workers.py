@@ -32,7 +32,10 @@ _SAMPLES = (3, 1_000)
 
 
 class MongoWorkers:
-    """A `WorkerStore` on MongoDB."""
+    """The store of the workers' reports. Its methods may raise TransientError.
+
+    A `WorkerStore` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
         self._clock = clock
@@ -43,6 +46,7 @@ class MongoWorkers:
         self._recent_at = -math.inf
 
     def record(self, report: WorkerReport) -> None:
+        """Store a report with the server time, for WORKER_TTL."""
         own = {"_id": report.worker_id}
         last, self._last = self._last, None
         has_same_code = all(getattr(last, name, None) == getattr(report, name) for name in ("worker_id", *CODE_FIELDS))
@@ -52,12 +56,17 @@ class MongoWorkers:
         self._last = report
 
     def all(self, without: Collection[str] = ()) -> Sequence[Worker]:
+        """Return the readable reports, sorted by name and then oldest first. Fields in `without` are not read."""
         stages: list[dict[str, Any]] = [{"$unset": list(without)}] if without else []
         with translated():
             documents = list(self._workers.aggregate([*stages, {"$set": {"now": NOW}}]))
         return decode_workers(documents, documents[0]["now"]) if documents else []
 
     def recent(self) -> Sequence[Worker]:
+        """Return the reports as `all` does, but of the CODE_FIELDS only `tasks` and `keyed`.
+
+        The result is cached briefly. It is empty if the process is not allowed to read the reports.
+        """
         if self._clock.monotonic() - self._recent_at >= _ANSWER_KEPT_S:
             with suppress(AccessDeniedError):
                 self._recent = self.all(without={*CODE_FIELDS} - {"tasks", "keyed"})
@@ -65,6 +74,7 @@ class MongoWorkers:
         return self._recent
 
     def default_queues(self) -> frozenset[str]:
+        """Return the default queues that workers have reported or, without reports, those of the newest calls."""
         reported = []
         with suppress(AccessDeniedError), translated():
             reported = self._workers.distinct("default_queue", {})

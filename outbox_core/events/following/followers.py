@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.common.system import Clock
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.following.follower import Follower
     from outbox_core.events.following.unrelayed import WaitingRows
-    from outbox_core.store import Store
 
 _TICK_S = 0.1
 _TICKS_PER_POLL = 3
@@ -36,7 +36,12 @@ class EventFollowers:
     """Threads run only while there are followers. If `is_manual`, there are none, and only `catch_up` delivers."""
 
     def __init__(
-        self, store: Callable[[], Store], clock: Clock, waiting: Sequence[WaitingRows] = (), *, is_manual: bool = False
+        self,
+        store: Callable[[], MongoStore],
+        clock: Clock,
+        waiting: Sequence[WaitingRows] = (),
+        *,
+        is_manual: bool = False,
     ) -> None:
         self.is_manual = is_manual
         self._reader = Reader(store, clock)

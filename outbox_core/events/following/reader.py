@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.system import Clock
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.following.follower import Follower
     from outbox_core.events.following.store import SizedEntry
-    from outbox_core.store import Store
 
 STALL_S = 1.0
 """While committed events cannot be delivered, `on_gap` is called at this interval."""
@@ -127,7 +127,7 @@ class Audience:
 class Reader:
     """A process's positions in the logs. Not thread-safe. Any call may raise TransientError, and can be repeated."""
 
-    def __init__(self, store: Callable[[], Store], clock: Clock) -> None:
+    def __init__(self, store: Callable[[], MongoStore], clock: Clock) -> None:
         self._store = store
         self._clock = clock
         self._positions: dict[str, _Position] = {}

@@ -34,7 +34,10 @@ _HORIZON_SEQS = 100_000
 
 
 class MongoEventFeed:
-    """An `EventFeed` on MongoDB. It also works before the schema is applied, as an application may start first."""
+    """Where `tenant_ids` is None, a call reads all tenants. Every call may raise TransientError, and none writes.
+
+    An `EventFeed` on MongoDB. It also works before the schema is applied, as an application may start first.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
@@ -43,6 +46,7 @@ class MongoEventFeed:
         self._counters = self._database["event_sequences"].with_options(read_concern=LOCAL)
 
     def counters(self, tenant_ids: Collection[str] | None, since: datetime | None = None) -> Mapping[str, LogCounter]:
+        """Return the counters by tenant. With `since`, return only those that have allocated a number since then."""
         query = _among("_id", tenant_ids)
         if since is not None:
             query["numbered_at"] = {"$gte": since}
@@ -55,6 +59,7 @@ class MongoEventFeed:
             }
 
     def horizons(self, heads: Mapping[str, int]) -> Mapping[str, Horizon]:
+        """Return the recent numbers that each tenant's log lacks, up to the given head."""
         horizons: dict[str, Horizon] = {}
         remaining = iter(heads.items())
         while page := dict(islice(remaining, _TENANTS_PER_COMMAND)):
@@ -78,6 +83,10 @@ class MongoEventFeed:
         }
 
     def entries(self, seqs: Mapping[str, range], types: Collection[str] | None) -> Mapping[str, Sequence[SizedEntry]]:
+        """Return each tenant's majority-committed entries with these numbers, in order.
+
+        If `types` are given, events of other types have no data.
+        """
         pipeline: list[dict[str, Any]] = [{"$match": _within(seqs)}]
         if types is not None:
             is_wanted = {"$in": ["$type", {"$literal": list(types)}]}
@@ -94,6 +103,7 @@ class MongoEventFeed:
         return {tenant_id: sorted(own, key=lambda one: one.entry.seq) for tenant_id, own in found.items()}
 
     def staged(self, tenant_ids: Collection[str] | None, limit: int) -> Mapping[str, str]:
+        """Return the tenants of up to `limit` committed events that wait for a worker, by the ids of their effects."""
         query = {"kind": TASK, "state": State.BLOCKED.value, "bot_id": RELAY, **_among("tenant_id", tenant_ids)}
         pipeline: list[dict[str, Any]] = [{"$match": query}, {"$limit": limit}, {"$project": {"tenant_id": 1}}]
         found = _aggregate(self._database[EFFECTS], pipeline, "tasks_by_name")

@@ -62,7 +62,12 @@ CURSOR_FIELDS = {
 
 
 class MongoEventLog:
-    """The EventLog in event_sequences and board_events."""
+    """One consistency boundary: the counter, its undrained flag and the events.
+
+    Any call may raise TransientError and still have taken effect.
+
+    The EventLog in event_sequences and board_events.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._tenant = tenant_id
@@ -72,11 +77,18 @@ class MongoEventLog:
         self.has_staged = False
 
     def allocate(self, count: int, *, direct: bool = False) -> Allocation:
+        """Allocate `count` sequence numbers and set the undrained flag in one write, outside any transaction.
+
+        A retry allocates new ones. The first become a gap, which is filled after the grace period. That is
+        shorter with `direct`, which means that one command outside a transaction inserts the events.
+        The flag lets polls and ticks find the tenant after a crash, without reading idle tenants (E16).
+        """
         fields = allocating(self._tenant, count, DIRECT if direct else "")
         counter = update_counter(self._sequences, self._tenant, fields)
         return decode_allocation(self._tenant, counter, count)
 
     def allocate_unless_staged(self, count: int, *, direct: bool = False) -> Allocation | None:
+        """Like `allocate`. If the tenant has ever staged an event, set `has_staged` and return None instead."""
         fields = allocating(self._tenant, count, DIRECT if direct else "")
         unless_staged = {name: {"$cond": ["$staged", f"${name}", value]} for name, value in fields.items()}
         counter = update_counter(self._sequences, self._tenant, unless_staged)
@@ -86,6 +98,12 @@ class MongoEventLog:
         return decode_allocation(self._tenant, counter, count)
 
     def insert(self, events: Sequence[Event], transaction: Transaction | None = None) -> None:
+        """Store events at their sequence numbers, durably on a majority.
+
+        If an event id or sequence number is taken, stores the other events and raises EventConflictError, which aborts
+        any transaction. Raises InvalidInputError, writing nothing, if an event cannot be stored. A retry after a lost
+        response raises EventConflictError with ids that `find` can resolve.
+        """
         documents = [encode_event(self._tenant, event) for event in events]
         # A duplicate costs as much as six inserts and enlarges the response. Too many in one command would time out.
         chunk_size = MAX_COMMAND_ROWS if transaction is None else max(1, len(documents))
@@ -111,6 +129,13 @@ class MongoEventLog:
         raise EventConflictError(duplicates=duplicates, taken=taken)
 
     def fill(self, seqs: Sequence[int], *, check_first: bool = False) -> int:
+        """Tombstone missing sequence numbers, lowest first, within FILL_TIME. Return the count written.
+
+        Those taken meanwhile are unchanged. Skipping a gap would leave a late event behind the cursor; a tombstone
+        makes the unique index reject its writer, which takes a new number (E04).
+
+        With `check_first`, it raises TransientError at once if an open transaction has inserted the lowest number.
+        """
         tombstones = [encode_tombstone(self._tenant, seq) for seq in sorted(seqs)]
         if check_first and not can_insert(self._events, tombstones[0]):
             raise TransientError("an open transaction has inserted an event with this number")
@@ -118,6 +143,7 @@ class MongoEventLog:
             return len(tombstones) - len(insert_all(self._events, tombstones))
 
     def find(self, event_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, int]:
+        """Return sequence numbers by event id, using a majority read or the transaction."""
         ids = list(event_ids)
         query = {"tenant_id": self._tenant, "event_id": {"$in": ids}}
         events = collection_in(transaction, self._events)
@@ -126,6 +152,7 @@ class MongoEventLog:
             return {event["event_id"]: event["seq"] for event in found.batch_size(len(ids) + 1)}
 
     def get(self, event_ids: Iterable[str]) -> Mapping[str, Event | Undecodable]:
+        """Return events by id, in one majority read."""
         ids = list(event_ids)
         query = {"tenant_id": self._tenant, "event_id": {"$in": ids}}
         with translated():
@@ -134,14 +161,20 @@ class MongoEventLog:
         return {event_id: entry for event_id, entry in entries if isinstance(entry, Event | Undecodable)}
 
     def read_after(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
+        """Return up to `limit` majority-committed entries above `seq`, ascending.
+
+        `bare` leaves `data` and `trace` empty; they can be large and matching does not need them.
+        """
         query = {"tenant_id": self._tenant, "seq": {"$gt": seq}}
         return self._read(query, "by_seq", pymongo.ASCENDING, limit, bare=bare)
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
+        """Like `read_after`, but below `seq` and descending."""
         query = {"tenant_id": self._tenant, "seq": {"$lt": seq}}
         return self._read(query, "by_seq", pymongo.DESCENDING, limit, bare=bare)
 
     def read_range(self, wanted: EventRange, after: int, upto: int, limit: int) -> Sequence[LogEntry]:
+        """Return the first `limit` wanted events with sequence numbers in (after, upto], without their `data`."""
         query: dict[str, Any] = {
             "tenant_id": self._tenant,
             "seq": {"$gt": after, "$lte": upto},
@@ -152,9 +185,11 @@ class MongoEventLog:
         return self._read_fields(query, "by_seq", pymongo.ASCENDING, limit, {"data": 0})
 
     def mark_backfilled(self, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:
+        """Add a launch's name to `Event.backfilled` of these events. Safe to repeat."""
         self._add_to_list("backfilled", name, seqs, transaction)
 
     def mark_dropped(self, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:
+        """Add a launch's name to `Event.dropped` of these events. Safe to repeat."""
         self._add_to_list("dropped", name, seqs, transaction)
 
     def _add_to_list(self, field: str, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:
@@ -164,6 +199,7 @@ class MongoEventLog:
             events.update_many(query, {"$push": {field: name}}, hint="by_seq", session=session_of(transaction))
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
+        """Return up to `limit` board events of a card below sequence number `before`, newest first."""
         query: dict[str, Any] = {"tenant_id": self._tenant, "source": BOARD, "subject": card_id}
         if before is not None:
             query["seq"] = {"$lt": before}
@@ -182,6 +218,7 @@ class MongoEventLog:
         return [entry for entry in map(decode_entry, documents) if entry is not None]
 
     def head(self) -> Head:
+        """Return the highest allocated sequence number, or 0."""
         with translated():
             found = self._sequences.find_one(
                 {"_id": self._tenant}, {"last_seq": 1, MOVED: 1, DIRECT: 1, "now": "$$NOW"}
@@ -192,6 +229,10 @@ class MongoEventLog:
         return Head(last_seq, found["now"], _ranges(found.get(MOVED)), _ranges(found.get(DIRECT)))
 
     def horizon(self, after: int) -> Horizon:
+        """Return the highest inserted sequence number and the gaps between `after` and it, using a majority read.
+
+        `after` is the tenant's cursor: nothing at or below it is missing.
+        """
         query = {"tenant_id": self._tenant, "seq": {"$gt": after}}
         with translated():
             found = self._events.find(query, {"_id": 0, "seq": 1}).sort("seq", 1)
@@ -199,6 +240,10 @@ class MongoEventLog:
         return horizon_of(after, [seq for seq in seqs if seq is not None])
 
     def clear_undrained(self, reached_seq: int) -> bool:
+        """Clear the flag if nothing above `reached_seq` was allocated. Return whether it is clear.
+
+        A tenant that never appended is clear.
+        """
         # Wait for a majority: ticks read the flag from a majority and would otherwise dispatch needless drains.
         with translated():
             cleared = self._sequences.update_one(
@@ -207,6 +252,7 @@ class MongoEventLog:
             return cleared.matched_count == 1 or self._sequences.find_one({"_id": self._tenant}, {"_id": 1}) is None
 
     def flag_undrained(self) -> bool:
+        """Set the flag if the tenant has a counter. Return whether it was clear."""
         with translated():
             flagged = self._sequences.update_one(
                 {"_id": self._tenant, "undrained": {"$ne": True}}, {"$set": {"undrained": True}}
@@ -276,7 +322,10 @@ def decode_entry(document: RawBSONDocument) -> LogEntry | None:
 
 
 class MongoDrainProgress:
-    """The DrainProgress in trigger_cursors and drain_journal."""
+    """One consistency boundary: the cursor and its journal. Every call may raise TransientError.
+
+    The DrainProgress in trigger_cursors and drain_journal.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._tenant = tenant_id
@@ -284,10 +333,12 @@ class MongoDrainProgress:
         self._journal = database["drain_journal"]
 
     def look(self) -> Cursor | None:
+        """Return the majority-committed cursor, or None. Creates nothing."""
         found = self._read()
         return None if found is None else self.decode(found)
 
     def load(self) -> Cursor:
+        """Return the majority-committed cursor, creating it at 0 if it is missing."""
         found = self._read()
         if found is None:
             # A duplicate key means that a concurrent drain created the cursor.
@@ -308,6 +359,11 @@ class MongoDrainProgress:
         poison: Poison,
         entry: JournalEntry | None,
     ) -> bool:
+        """Move the cursor if it still equals `read`, and record the entry. Return whether it moved.
+
+        `seq` must not be below `read.seq`. False means that another drain wrote first, or that this is a retry after a
+        lost response: read the cursor again.
+        """
         write = self.prepare_commit(read, seq=seq, marks=marks, poison=poison, entry=entry)
         with translated():
             return write is not None and self._cursors.bulk_write([write]).modified_count == 1
@@ -338,6 +394,10 @@ class MongoDrainProgress:
         return UpdateOne(self._unchanged(read), {"$set": values, **update})
 
     def journal(self, after: int, upto: int, limit: int) -> Sequence[JournalEntry]:
+        """Return up to `limit` entries that overlap (after, upto], sorted by last sequence number.
+
+        Includes entries buffered on the cursor. Omits invalid ones: undecodable, or longer than MAX_EVENT_BATCH.
+        """
         overlap = {"last_seq": {"$gt": after, "$lt": upto + MAX_EVENT_BATCH}, "first_seq": {"$lte": upto}}
         with translated():
             buffered = self._buffered()
@@ -346,6 +406,7 @@ class MongoDrainProgress:
         return overlapping(decode_journal([*documents, *buffered]).values(), after, upto)[:limit]
 
     def entries(self, entry_ids: Iterable[str]) -> Mapping[str, JournalEntry]:
+        """Return entries by id, from the cursor or the journal. Missing and undecodable ones are omitted."""
         wanted = set(entry_ids)
         keys = [join_key(self._tenant, entry_id) for entry_id in wanted]
         with translated():

@@ -61,7 +61,13 @@ _UNMARKED = dict.fromkeys(SUBSCRIPTION_MARKS)
 
 
 class MongoPauses(MongoPauseReads):
-    """Implements `PauseStore`.
+    """One consistency boundary: a pause, its marks and its audit record are written in one transaction.
+
+    Marks are stored on documents that workers already read, so checking them costs no query. A tenant's are on its
+    cursor; a subscription's or bot's are on the subscriptions.
+    `ConsumerStore.set_paused` pauses consumers. Every call may raise TransientError and is safe to retry.
+
+    Implements `PauseStore`.
 
     A subscription is stored with the markers of its active pauses. If it is created while its bot is being paused,
     neither transaction sees the other. Both therefore check again after committing, and the later one sets the marker.
@@ -85,6 +91,12 @@ class MongoPauses(MongoPauseReads):
         self._transactions = transactions
 
     def pause(self, scope: Scope, request: OperatorRequest, duration: timedelta | None = None) -> bool:
+        """Pause the scope, or return False if it is paused and neither pause has a duration. Audited.
+
+        Running work finishes normally. A subscription created later with a paused bot or id is paused too. Raises
+        SubscriptionNotFoundError; unknown tenants and bots can be paused.
+        """
+
         def write(transaction: Transaction) -> None:
             with translated():
                 marked = _mark(transaction, scope)
@@ -103,6 +115,14 @@ class MongoPauses(MongoPauseReads):
         return paused
 
     def resume(self, scope: Scope, request: OperatorRequest, *, if_over: bool = False) -> bool:
+        """Lift the pause, or return False if there was none for this operation to lift. Audited.
+
+        With `if_over`, only a pause whose duration has passed is lifted.
+
+        `EffectStore.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can find
+        effects that were paused late.
+        """
+
         def write(transaction: Transaction) -> None:
             with translated():
                 _unmark(transaction, scope)
@@ -121,6 +141,10 @@ class MongoPauses(MongoPauseReads):
         return list(self._database[CURSORS].find(paused, wanted, hint="paused").batch_size(_BATCH))
 
     def complete(self) -> int:
+        """Add missing marks to paused subscriptions. Return how many pauses lacked any.
+
+        A process without pause support can leave marks missing. Costs one read per paused subscription or bot.
+        """
         completed = 0
         for scope in self._active_scopes():
             if scope.kind not in SUBSCRIPTION_KINDS:
@@ -133,17 +157,20 @@ class MongoPauses(MongoPauseReads):
         return completed
 
     def lifted(self, watch: timedelta) -> Sequence[LiftedPause]:
+        """Return the records of lifted pauses in one read. Those lifted at least `watch` ago are `over`."""
         wanted = {**dict.fromkeys(PauseDocument.model_fields, 1), "over": {"$lte": ["$lifted_at", before_now(watch)]}}
         with translated():
             found = list(self._pauses.find({"lifted_at": {"$type": "date"}}, wanted).hint("lifted").batch_size(_BATCH))
         return lifted_pauses(found)
 
     def forget(self, lifted: LiftedPause) -> bool:
+        """Delete a lifted pause's record. Return False if it is missing or the pause is active again."""
         with translated():
             gone = self._pauses.delete_one({"_id": lifted.scope.key, "lifted_at": lifted.at}, hint=BY_ID)
         return gone.deleted_count == 1
 
     def holding(self, after: str, limit: int) -> Sequence[str]:
+        """Return up to `limit` tenants with paused effects, ascending after `after`, reading one index key each."""
         pipeline: list[dict[str, Any]] = [
             {"$match": {"tenant_id": {"$gt": after}, "state": State.PAUSED.value}},
             {"$group": {"_id": "$tenant_id"}},
@@ -154,7 +181,13 @@ class MongoPauses(MongoPauseReads):
             return [one["_id"] for one in self._paused_effects(pipeline)]
 
     def free(self, tenants: Collection[str], scopes: Collection[Scope] = ()) -> Sequence[tuple[str, str]]:
-        """Reads only the effects' index keys and, with `scopes`, only those to be resumed."""
+        """Return (tenant, subscription id) pairs that have paused effects but are not paused themselves.
+
+        With `scopes`, returns only subscriptions in those scopes. Without, also returns removed subscriptions,
+        regardless of active pauses. Uses at most four reads for any number of tenants.
+
+        Reads only the effects' index keys and, with `scopes`, only those to be resumed.
+        """
         group = {"$group": {"_id": {"tenant_id": "$tenant_id", "sub_id": "$sub_id"}}}
         with translated():
             waiting = [

@@ -18,17 +18,22 @@ if TYPE_CHECKING:
 
 
 class MongoSchedules:
-    """The ScheduleStore in MongoDB."""
+    """Documents are as in schema/README.md, and may be damaged. Every call may raise TransientError.
+
+    The ScheduleStore in MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._schedules = database.get_collection("schedules", codec_options=TOLERANT)
 
     def find(self, tenant_id: str, schedule_id: str | None = None) -> Sequence[Mapping[str, Any]]:
+        """Return a tenant's schedules by id, or only the named one."""
         query = {"_id": join_key(tenant_id, schedule_id)} if schedule_id else {"tenant_id": tenant_id}
         with translated():
             return sorted(self._schedules.find(query), key=lambda one: str(one["_id"]))
 
     def due(self, limit: int) -> Sequence[Mapping[str, Any]]:
+        """Return the schedules whose `check_at` has passed, oldest first, with the server time as `now`."""
         pipeline: list[dict[str, Any]] = [
             {"$match": {"$expr": {"$lte": ["$check_at", NOW]}}},
             {"$sort": {"check_at": 1}},
@@ -40,12 +45,14 @@ class MongoSchedules:
         return sorted(found, key=lambda one: (str(one.get("check_at")), str(one["_id"])))
 
     def add(self, document: Mapping[str, Any]) -> bool:
+        """Insert a schedule. Returns False if its id is taken."""
         rejections = insert_all(self._schedules, [dict(document)])
         if rejections and rejections[0].code != DUPLICATE_KEY:
             raise InvalidInputError(f"the schedule cannot be stored: {rejections[0].reason}")
         return not rejections
 
     def update(self, read: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
+        """Set fields of a schedule. Returns False if it no longer has the `revision` that was read."""
         query = {"_id": read["_id"]}
         if is_id(read.get("revision")):
             query["revision"] = read["revision"]
@@ -53,5 +60,6 @@ class MongoSchedules:
             return self._schedules.update_one(query, {"$set": changes}).matched_count == 1
 
     def remove(self, tenant_id: str, schedule_id: str) -> bool:
+        """Delete a schedule, and return whether it existed."""
         with translated():
             return self._schedules.delete_one({"_id": join_key(tenant_id, schedule_id)}).deleted_count == 1

@@ -49,7 +49,10 @@ _FIELDS = dict.fromkeys(("tenant_id", "message", "created_at", "key_held"), 1)
 
 
 class MongoStagedEvents:
-    """A `StagedEventStore` on MongoDB."""
+    """The staged events of one tenant or several. Any call may raise TransientError and still have taken effect.
+
+    A `StagedEventStore` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], tenant_ids: Sequence[str], entropy: Entropy) -> None:
         self._tenant_ids = tenant_ids
@@ -60,6 +63,10 @@ class MongoStagedEvents:
         self._events = database["board_events"]
 
     def add(self, calls: Sequence[NewTask], transaction: Transaction | None = None) -> None:
+        """Insert the calls that hold the first tenant's events, after all that have committed. Safe to repeat.
+
+        Their positions are allocated outside the transaction, so it conflicts with no other.
+        """
         tenant_id = self._tenant_ids[0]
         for call in calls:
             require_own(tenant_id, call.tenant_id, "an event")
@@ -83,6 +90,7 @@ class MongoStagedEvents:
                 raise InvalidInputError(f"an event cannot be stored: {rejection.reason}")
 
     def exist(self, *, to_move: bool = False) -> bool:
+        """Return whether a committed event is staged. With `to_move`, wait until `waiting` can see all of those."""
         found = self._latest_sample()
         if found and to_move:  # The snapshot that `waiting` reads has only what a majority is known to have.
             query = {"_id": found[0]["_id"], "tenant_id": self._tenants}
@@ -109,6 +117,7 @@ class MongoStagedEvents:
             return list(effects.aggregate(pipeline))
 
     def waiting(self, limit: int) -> tuple[Sequence[StagedEvent], Sequence[str]]:
+        """Return about `limit` events, the first of each tenant in order, and the tenants that may have more."""
         pipeline: list[dict[str, Any]] = [
             {"$match": self._blocked()},
             {"$sort": {"tenant_id": 1, "ordering_key": 1, "position": 1}},
@@ -137,6 +146,7 @@ class MongoStagedEvents:
         return {"$unionWith": {"coll": EFFECTS, "pipeline": [{"$match": holders}]}}
 
     def allocate(self, counts: Mapping[str, int]) -> Mapping[str, Allocation]:
+        """Like `EventLog.allocate`, for each tenant. One whose numbers are not known afterwards is left out."""
         self._require_own(counts)
         if len(counts) > 1:
             return self._allocate_together(counts)
@@ -166,6 +176,7 @@ class MongoStagedEvents:
         return allocations
 
     def insert(self, events: Sequence[Event]) -> Sequence[Stop]:
+        """Store each tenant's events in the log in order, up to the first that is rejected."""
         self._require_own(event.tenant_id for event in events)
         stops = []
         remaining = list(events)
@@ -181,12 +192,14 @@ class MongoStagedEvents:
         return stops
 
     def end(self, effect_ids: Sequence[str]) -> None:
+        """Mark the effects as done, and remove their content. One that a worker has claimed is left to it."""
         if effect_ids:
             query = edge_filter(RELAY_STAGED, self._tenants, effect_ids)
             with translated(), pymongo.timeout(BLOCKED_WRITE_TIME.total_seconds()):
                 self._effects.update_many(query, relayed_update(has_own_key=False), hint=BY_ID)
 
     def set_aside(self, effect_id: str) -> None:
+        """Make an effect an ordinary task, for which no later event waits."""
         holder = {"_id": {"$in": [effect_id]}, "tenant_id": self._tenants, "key_held": True}
         with translated():
             self._effects.update_one(edge_filter(UNSTAGE, self._tenants, [effect_id]), unstage_update(), hint=BY_ID)

@@ -11,7 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.boards.model import Card, CardStore
+    from outbox_core.boards.model import Card
+    from outbox_core.boards.store.boards import MongoCards
     from outbox_core.common.transactions import OwnTransactions, Transaction
     from outbox_core.engine.model.dead_letters import DeadFilter, LetterGroup, LetterPosition
     from outbox_core.engine.model.operator_request import OperatorRequest
@@ -36,7 +37,7 @@ class Entities(Protocol):
 class CardEntities:
     """Implements `Entities` for cards."""
 
-    cards: CardStore
+    cards: MongoCards
 
     def superseded(self, events: Sequence[LifecycleEvent], transaction: Transaction | None = None) -> set[int]:
         """Return the sequence numbers of the deletions that are no longer in effect."""

@@ -25,10 +25,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from outbox_core.engine.model.operator_request import OperatorRequest
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import Declaration, EventRange
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
 
 AUDIT_BACKFILLED = "subscription:backfilled"
 
@@ -46,7 +47,7 @@ class Backfill:
 
     def __init__(
         self,
-        store: Store,
+        store: MongoStore,
         runtime: Runtime,
         sub_id: str,
         wanted: EventRange,

@@ -15,8 +15,8 @@ from outbox_core.events.subscriptions import require_readable
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import Store
 
 _MILLISECOND = timedelta(milliseconds=1)
 
@@ -40,7 +40,7 @@ def _types(given: object) -> tuple[str, ...]:
     return tuple(map(str, types))
 
 
-def subscription_in(store: Store, tenant_id: str, sub_id: str) -> Subscription | None:
+def subscription_in(store: MongoStore, tenant_id: str, sub_id: str) -> Subscription | None:
     """Return the subscription that applies to a tenant. Raises InvalidInputError if it is unreadable or a one-shot."""
     found = store.tenant(tenant_id).subscriptions.get([sub_id]).get(sub_id)
     if found is None:
@@ -54,7 +54,7 @@ def subscription_in(store: Store, tenant_id: str, sub_id: str) -> Subscription |
     return subscription
 
 
-def require_subscription(store: Store, sub_id: str, tenant_ids: Iterable[str], place: str) -> None:
+def require_subscription(store: MongoStore, sub_id: str, tenant_ids: Iterable[str], place: str) -> None:
     """Raise unless the subscription is for all tenants or one of these has it, and it can be backfilled."""
     of_all = {one.sub_id: one for one in store.all_tenants.all()}
     exists = sub_id in of_all

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.dead_letters import SettleReport
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 _ORDINARY = "it is an ordinary task of the same workflow; AsyncResult(id).forget() removes its result"
 _PUBLISHED = "it was published by an erased task or subscriber"
@@ -50,7 +50,7 @@ def _notes_on_expired_calls(workers: Sequence[Worker]) -> list[str]:
 class Leftovers:
     """The fields are those of `Remains`. An item is removed again if the same command erases it."""
 
-    def __init__(self, store: Store, notes: Sequence[str]) -> None:
+    def __init__(self, store: MongoStore, notes: Sequence[str]) -> None:
         self._store = store
         self.tasks: dict[str, str] = {}
         self.events: dict[str, str] = {}

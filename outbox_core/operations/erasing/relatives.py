@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 _TASK_FIELDS = ("tenant_id", "event_id", "place", "members")
 _CHORD_FIELDS = ("tenant_id", "chord_id", "place")
@@ -31,7 +31,7 @@ _ALL = 0
 class Relatives:
     """The part of the stored workflows that has been read. Chords and batches have keys like those of tasks."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: MongoStore) -> None:
         self._store = store
         self._later: dict[str, set[str]] = defaultdict(set)
         self._earlier: dict[str, set[str]] = defaultdict(set)

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 UNWRITTEN = f"results still wait for Redis; try again when the calls of {WRITE_RESULT} have succeeded, or cancel those"
 
@@ -60,7 +60,7 @@ class _Target(NamedTuple):
 class ResultEraser:
     """Forgets results for one command. Every method may raise TransientError."""
 
-    def __init__(self, store: Store, runtime: Runtime) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
         self._failed_backends: set[str] = set()

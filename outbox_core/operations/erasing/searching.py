@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.events.model import Event
     from outbox_core.operations.erasing.leftovers import Leftovers
-    from outbox_core.operations.events.store.model import EventSearch
+    from outbox_core.operations.events.store.search import MongoEventSearch
 
 _MAY_BE_UNSEARCHABLE = f"{LARGE}|{ENCODED}|{BASE64}|{RESULTS_OF}|argsrepr|{MAY_HAVE_SECRET}"
 _MAY_HAVE_SECRET = re.compile(MAY_HAVE_SECRET, re.IGNORECASE)
@@ -53,7 +53,7 @@ class CountingSearch(ArgumentSearch):
             self._covered.update(task_key(effect.tenant_id, member.chord_id) for member in effect.members)
         return is_match
 
-    def check_other_copies(self, events: EventSearch, tenant_id: str | None) -> None:
+    def check_other_copies(self, events: MongoEventSearch, tenant_id: str | None) -> None:
         """After searching the tasks, list what else may have the data. A found task's chord is deleted with it."""
         self._leftovers.add_unsearched(tenant_id)
         for chord in events.chord_bodies(tenant_id):

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.erasing.postgres import PostgresAccess
-    from outbox_core.store import Store
 
 _NEW_CHUNK = "a large argument of a merged or replaced call is too new to delete; workers delete it after a day"
 
@@ -37,7 +37,7 @@ class TaskEraser:
 
     def __init__(
         self,
-        store: Store,
+        store: MongoStore,
         runtime: Runtime,
         request: OperatorRequest,
         postgres: PostgresAccess,

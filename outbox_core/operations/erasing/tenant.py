@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.api import OperatorMethods
-    from outbox_core.store import TenantData
+    from outbox_core.operations.erasing.store.mongo import MongoTenantData
 
 _AUDIT_CODE = "tenant:erased"
 
@@ -62,7 +62,7 @@ class TenantErasure:
         self._leftovers.add_traced_to(self._tenant)
         return self._leftovers.remains(self._results.remaining(self._tenant))
 
-    def _read_work(self, data: TenantData, leftovers: Leftovers, results: ResultEraser | None = None) -> None:
+    def _read_work(self, data: MongoTenantData, leftovers: Leftovers, results: ResultEraser | None = None) -> None:
         """Note what the tenant's work has left elsewhere and, with `results`, forget its results."""
         for work in data.effects():
             tasks = [effect for effect in work if effect.is_task]
@@ -110,7 +110,7 @@ class TenantErasure:
         elif self._postgres:
             self._postgres.note(_AUDIT_CODE, request)
 
-    def _erase_mongo(self, data: TenantData, leftovers: Leftovers, request: OperatorRequest) -> Iterator[int]:
+    def _erase_mongo(self, data: MongoTenantData, leftovers: Leftovers, request: OperatorRequest) -> Iterator[int]:
         yield from data.delete_sources()
         self._require_finished()  # A schedule or an application may have made a call meanwhile.
         self._read_work(data, leftovers, self._results)

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.operations.erasing.postgres import PostgresAccess
-    from outbox_core.operations.events.store.model import EventSearch
+    from outbox_core.operations.events.store.search import MongoEventSearch
     from outbox_core.operations.tasks.api import TaskOperatorMethods
     from outbox_core.store import TenantStore
 
@@ -228,7 +228,7 @@ def _refused(event: Event, reason: str) -> SettleReport:
     return SettleReport(failed=1, failures={join_key(event.tenant_id, event.event_id): reason})
 
 
-def _work_of(search: EventSearch, tenant_id: str, event_ids: Sequence[str]) -> list[StoredEffect]:
+def _work_of(search: MongoEventSearch, tenant_id: str, event_ids: Sequence[str]) -> list[StoredEffect]:
     """Return the effects of events, their tasks, and everything that those have called."""
     keys = [join_key(tenant_id, event_id) for event_id in event_ids]
     sources = [*keys, *search.batches(keys)]

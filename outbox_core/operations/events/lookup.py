@@ -15,12 +15,12 @@ from outbox_core.operations.events.started import describe_events
 from outbox_core.operations.events.store.model import EventFilter, FoundEvent
 
 if TYPE_CHECKING:
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 _MAX_TENANTS_NAMED = 5
 
 
-def find_event(store: Store, event_id: str, tenant_id: str | None) -> FoundEvent:
+def find_event(store: MongoStore, event_id: str, tenant_id: str | None) -> FoundEvent:
     """Return the only event with an id. Raises EventNotFoundError, or InvalidInputError if several tenants have one."""
     require_event_id(event_id)
     reader = EventReader(store.events, EventFilter(event_ids=(event_id,), tenant_id=tenant_id))
@@ -38,7 +38,7 @@ def find_event(store: Store, event_id: str, tenant_id: str | None) -> FoundEvent
     return found[0]
 
 
-def event_detail(store: Store, event_id: str, tenant_id: str | None) -> EventDetail:
+def event_detail(store: MongoStore, event_id: str, tenant_id: str | None) -> EventDetail:
     """Describe an event and its causes. Raises as `find_event` does."""
     chain = [find_event(store, event_id, tenant_id)]
     while len(chain) <= MAX_DEPTH and (cause := chain[-1].event.cause):

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.events.store.model import StagedEvent
-    from outbox_core.operations.events.store.model import EventFilter, EventSearch
+    from outbox_core.operations.events.store.model import EventFilter
+    from outbox_core.operations.events.store.search import MongoEventSearch
     from outbox_core.operations.tasks.searching import ArgumentSearch
 
 Position = StagedPosition | LogPosition
@@ -48,7 +49,7 @@ class Progress(NamedTuple):
 class EventReader(NamedTuple):
     """Its methods may raise TransientError."""
 
-    store: EventSearch
+    store: MongoEventSearch
     terms: EventFilter
     search: ArgumentSearch | None = None
 

@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewEffect
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.model import Event
     from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.events.store.model import FoundEvent
-    from outbox_core.store import Store
 
 UNMATCHED = "no subscription matched"
 _WAITING = "waiting for a worker to match it"
@@ -43,7 +43,7 @@ _EVENTS_PER_READ = 100
 _MAX_NAMED = 5
 
 
-def describe_events(store: Store, events: Sequence[FoundEvent]) -> list[StoredEvent]:
+def describe_events(store: MongoStore, events: Sequence[FoundEvent]) -> list[StoredEvent]:
     """Return the events with their work. Raises TransientError."""
     described: list[StoredEvent] = []
     for start in range(0, len(events), _EVENTS_PER_READ):
@@ -55,7 +55,7 @@ def describe_events(store: Store, events: Sequence[FoundEvent]) -> list[StoredEv
 class _Records:
     """The records of some events. They are read in the order in which they are written, after the cursors."""
 
-    def __init__(self, store: Store, events: Sequence[FoundEvent]) -> None:
+    def __init__(self, store: MongoStore, events: Sequence[FoundEvent]) -> None:
         keys = [found.key for found in events]
         self._store = store
         self._drains = store.events.drains([found.event for found in events])

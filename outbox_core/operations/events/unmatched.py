@@ -11,14 +11,14 @@ from outbox_core.operations.events.store.model import EventFilter
 from outbox_core.subscriptions.notices import MAX_TYPES, with_nearest
 
 if TYPE_CHECKING:
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 _RECENT = timedelta(days=7)
 _SAMPLE = 50
 """A subscription that names no type can match any. This many of a type's newest events show whether one has."""
 
 
-def unmatched_types(store: Store) -> list[str]:
+def unmatched_types(store: MongoStore) -> list[str]:
     """Describe each such type. Those that resemble a declared type come first. Raises TransientError."""
     types = store.events.types(store.maintenance.now() - _RECENT, MAX_TYPES)
     declared = store.events.declared_types()
@@ -29,7 +29,7 @@ def unmatched_types(store: Store) -> list[str]:
     return [texts[name] for name in likeliest_first]
 
 
-def _is_unmatched(store: Store, event_type: str) -> bool:
+def _is_unmatched(store: MongoStore, event_type: str) -> bool:
     newest = store.events.scan(EventFilter(type=event_type), None, _SAMPLE, _SAMPLE).matches
     events = describe_events(store, list(store.events.at(newest).values()))
     if any(event.started for event in events):

@@ -65,11 +65,12 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.pauses.scopes import Pause
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.explain.model import EffectSummary, RunSummary
-    from outbox_core.store import AuditRecord, Store, TenantStore
+    from outbox_core.store import AuditRecord, TenantStore
 
 
 MAX_EVENTS = 1_000
@@ -108,7 +109,7 @@ def explain(  # noqa: PLR0913 - one keyword per target
     before: int | None = None,
     limit: int | None = None,
     data: bool = False,
-    deployment: Store | None = None,
+    deployment: MongoStore | None = None,
 ) -> Explanation:
     """Explain one target. Raises InvalidInputError unless exactly one is given and `limit` is in range."""
     if sum(item is not None for item in (event, card, subscription, effect, task)) != 1:

@@ -12,8 +12,8 @@ from outbox_core.engine.model.workers import default_queue
 
 if TYPE_CHECKING:
     from outbox_core.engine.limits.quotas import Quota
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.operations.explain.context import ExplainContext
-    from outbox_core.store import Store
 
 MAX_AHEAD = 1_000
 _KEY_READS = 20
@@ -56,7 +56,7 @@ def key_turn(context: ExplainContext, effect: StoredEffect) -> Place | None:
 
 
 def _of_each_key(
-    context: ExplainContext, store: Store, effect: StoredEffect, quota: Quota
+    context: ExplainContext, store: MongoStore, effect: StoredEffect, quota: Quota
 ) -> tuple[list[StoredEffect], bool]:
     """Return some due calls of each key that is not known to be full, and whether all those keys were read."""
     queue = str(effect.queue.unparked.named(_default(context)))

@@ -27,10 +27,11 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored_queues import StoredQueue
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.pauses.scopes import Pause
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
 
 _MAX_ENTRIES = 100
 """Maximum batches read per event. An event is drained again if the cursor is rewound."""
@@ -61,7 +62,7 @@ class ExplainContext:
     """
 
     def __init__(
-        self, store: TenantStore, limits: Limits, pauses: Sequence[Pause], deployment: Store | None = None
+        self, store: TenantStore, limits: Limits, pauses: Sequence[Pause], deployment: MongoStore | None = None
     ) -> None:
         self.store = store
         self.deployment = deployment
@@ -192,7 +193,7 @@ class ExplainContext:
         last = self.store.effects.limiter(name)
         return [] if last is None else [AppliedLimit(Quota(name), last, Controls(), effect.tenant_id)]
 
-    def _declared_limits(self, deployment: Store, effect: StoredEffect) -> list[AppliedLimit]:
+    def _declared_limits(self, deployment: MongoStore, effect: StoredEffect) -> list[AppliedLimit]:
         tenant_id = effect.tenant_id
         found = []
         for quota in needed_quotas(self.quotas, str(effect.queue)):

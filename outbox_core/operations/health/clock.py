@@ -16,7 +16,7 @@ from outbox_core.tasks.periodic.rewinding import rewinding
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 _FAR_OFF = timedelta(minutes=1)
 _BY_WORKERS = "a worker of this release corrects these times when it starts or notices the change"
@@ -28,7 +28,7 @@ _FOR_HOLDS = "holds keep their stored ends, so check them with `outbox limits`, 
 _FOR_PAUSES = "pauses with a duration keep their stored ends, so lift them with"
 
 
-def clock_difference(store: Store) -> CheckResult | None:
+def clock_difference(store: MongoStore) -> CheckResult | None:
     """Return a result if MongoDB's clock differs from this machine's. The time that the read takes does not count."""
     sent_at = _local_now()
     server_now = store.maintenance.now()
@@ -49,7 +49,7 @@ def _local_now() -> datetime:
     return datetime.now(UTC)  # noqa: TID251 - this machine's clock is the subject of the check
 
 
-def future_times(store: Store) -> CheckResult | None:
+def future_times(store: MongoStore) -> CheckResult | None:
     """Return a result if unfinished work has times from before MongoDB's clock went back."""
     sample = store.future_times.sample_schedules()
     pauses = store.pauses.all()
@@ -78,7 +78,7 @@ def future_times(store: Store) -> CheckResult | None:
     return CheckResult("warning", text, "; ".join(fixes))
 
 
-def _latest_times(store: Store, now: datetime) -> Iterator[tuple[Timed, datetime]]:
+def _latest_times(store: MongoStore, now: datetime) -> Iterator[tuple[Timed, datetime]]:
     for kind in Timed:
         with suppress(AccessDeniedError):  # The check of the privileges reports that.
             # Each read takes time, and a record that is written meanwhile must not seem to be in the future.

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.health.store.overdue import OverdueEffects
-    from outbox_core.store import Store
     from outbox_core.telemetry.metrics import Overview
 
 OVERDUE_AFTER = timedelta(minutes=5)
@@ -51,7 +51,7 @@ class OverdueCalls:
     A parked call is overdue only if its line is, and a call in an entry queue only if a permit is free.
     """
 
-    def __init__(self, store: Store, runtime: Runtime, effects: OverdueEffects) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime, effects: OverdueEffects) -> None:
         self._store = store
         self._runtime = runtime
         self._effects = effects
@@ -179,7 +179,7 @@ def overdue_consumers(overview: Overview) -> CheckResult | None:
     return CheckResult("warning", text, "`outbox consumers show` says whether it fails, or no process runs it")
 
 
-def overdue_schedules(store: Store, overview: Overview) -> CheckResult | None:
+def overdue_schedules(store: MongoStore, overview: Overview) -> CheckResult | None:
     """Return a result if a schedule of a task or of events has not been fired."""
     texts = []
     fixes = []

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from outbox_core.engine.model.workers import Service, Worker
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.tasks.periodic.stored import Definition
 
 _UNFINISHED = (TaskState.WAITING, TaskState.SCHEDULED, TaskState.RETRYING)
@@ -45,7 +45,7 @@ class Problem(NamedTuple):
 class Services:
     """Compares the reports of workers. A deployment with one service needs no further read."""
 
-    def __init__(self, store: Store, workers: Sequence[Worker], own: Service) -> None:
+    def __init__(self, store: MongoStore, workers: Sequence[Worker], own: Service) -> None:
         self._store = store
         self._workers = workers
         self._live = [worker for worker in workers if worker.alive]

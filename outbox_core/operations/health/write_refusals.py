@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 
 class WriteRefusal(NamedTuple):
@@ -31,17 +31,7 @@ class WriteRefusal(NamedTuple):
         return f"{self.advice[0].upper()}{self.advice[1:]}."
 
 
-class WriteProbe(Protocol):
-    """Tries a write without changing any data."""
-
-    def refusal(self) -> WriteRefusal | None:
-        """Return why a write fails now, if it does. That can take several seconds, so the answer is kept briefly.
-
-        Raises TransientError if MongoDB does not answer reads either.
-        """
-
-
-def advice_on_workers(probe: WriteProbe, remedy: str, *, problem: str = "") -> str:
+def advice_on_workers(probe: MongoWriteProbe, remedy: str, *, problem: str = "") -> str:
     """Return a problem with the workers and its remedy, or else the refusal of writes that only makes it seem so."""
     refusal = probe.refusal()
     if refusal and not refusal.is_for_this_user:

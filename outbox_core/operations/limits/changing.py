@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.engine.model.operator_request import OperatorRequest
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.limits.targets import Part, Target
-    from outbox_core.store import Store
 
     Operated = tuple[Override | None, Hold | None]
 
@@ -36,7 +36,7 @@ PAGE = 500
 class LimitChanges:
     """One request of an operator, for a part of the limit that each method names."""
 
-    def __init__(self, store: Store, runtime: Runtime, part: Part, request: OperatorRequest) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime, part: Part, request: OperatorRequest) -> None:
         self._store = store
         self._runtime = runtime
         self._part = part

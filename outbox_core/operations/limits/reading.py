@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.limits.controls import Controls, Override
     from outbox_core.engine.model.workers import Worker
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 MAX_HELD = 10_000
 """The most holds of one limit's tenants and keys that are counted."""
@@ -222,7 +222,7 @@ def shared_keys(name: str) -> tuple[str, str]:
 class KnownLimits:
     """The limits of a deployment, including those that only an override or a hold still names."""
 
-    def __init__(self, store: Store, runtime: Runtime) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
         workers = store.workers.all()
         self._store = store
         self._tasks = {*runtime.tasks.keys(), *(name for worker in workers for name in worker.tasks)}

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.limits.controls import Override
     from outbox_core.engine.limits.quotas import Quota
-    from outbox_core.operations.limits.store.model import LimitAdmin
+    from outbox_core.operations.limits.store.changes import MongoLimitAdmin
 
 _FIRST_PAGE = 100
 _LATER_PAGE = 10
@@ -33,7 +33,7 @@ class StalePages:
         self._after: dict[str, str] = {}
         self._finished: set[Quota] = set()
 
-    def check(self, store: LimitAdmin, in_code: Iterable[Quota]) -> Iterator[Finding]:
+    def check(self, store: MongoLimitAdmin, in_code: Iterable[Quota]) -> Iterator[Finding]:
         """Yield the findings of the next pages. A page with any is read again next time, so that its alarm lasts."""
         for quota in dict.fromkeys(one for one in in_code if one.is_divided and one not in self._finished):
             after = self._after.get(quota.key, "")

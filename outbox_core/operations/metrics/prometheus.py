@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
     from prometheus_client.core import Metric
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.engine.telemetry.task_runs import Runs, Series, TaskMetrics
     from outbox_core.operations.api import OperatorMethods
-    from outbox_core.store import Store
     from outbox_core.telemetry.metrics import Overview, RelayBacklog
 
     Samples = Mapping[tuple[str, ...], float]
@@ -281,7 +281,7 @@ def exported(outbox: OperatorMethods, top: int) -> Overview:
     return with_figure(overview, "writes_refused", partial(_are_writes_refused, outbox.store, overview))
 
 
-def _are_writes_refused(store: Store, overview: Overview) -> bool:
+def _are_writes_refused(store: MongoStore, overview: Overview) -> bool:
     """A tick that is on time shows that workers can write, so a healthy deployment is not probed."""
     if overview.ticks_overdue.get("sweep", _TICK_LATE) < _TICK_LATE:
         return False

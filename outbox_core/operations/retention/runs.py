@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.retention.run_records import StoredRun
-    from outbox_core.store import Store
 
 REVIEW_INTERVAL = timedelta(minutes=1)
 _PAGE = 500
@@ -36,7 +36,7 @@ _PAGE_GAP_S = 0.1
 """After an upgrade, months of records are due at once. Other work must not wait for them."""
 
 
-def review_runs(store: Store, runtime: Runtime) -> float:
+def review_runs(store: MongoStore, runtime: Runtime) -> float:
     """Review a page of run records, and return the seconds until the next, if there is one. Raises TransientError.
 
     Of the workers that have read the same page, only the one that changed most of it continues.
@@ -70,7 +70,7 @@ def _retentions(runtime: Runtime) -> dict[str, timedelta]:
     return of_tasks | dict.fromkeys(webhooks, DONE_TTL)
 
 
-def _stored_work(store: Store, runs: Sequence[StoredRun]) -> dict[StoredRun, list[StoredEffect]]:
+def _stored_work(store: MongoStore, runs: Sequence[StoredRun]) -> dict[StoredRun, list[StoredEffect]]:
     """Return each record's launch and task, and the copies that `outbox tasks again` has made of that task."""
     effect_ids = {run: (run.launch_id, task_key(run.tenant_id, run.task_id)) for run in runs}
     found = store.events.tasks({effect_id for pair in effect_ids.values() for effect_id in pair})

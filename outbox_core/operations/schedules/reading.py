@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.tasks.periodic.stored import Record
 
     Document = Mapping[str, Any]
@@ -97,7 +97,7 @@ class TaskSchedule:
         return f"up to {self.catch_up} missed occurrences run"
 
 
-def list_schedules(store: Store, tenant_id: str | None, after: str, limit: int) -> list[TaskSchedule]:
+def list_schedules(store: MongoStore, tenant_id: str | None, after: str, limit: int) -> list[TaskSchedule]:
     """Return the entries and then the other schedules, by id."""
     found = list(store.task_schedules.page(join_key(ENTRIES, ""), after, limit, tenant_id))
     if len(found) < limit:
@@ -106,7 +106,7 @@ def list_schedules(store: Store, tenant_id: str | None, after: str, limit: int) 
     return describe(store, found)
 
 
-def find_schedule(store: Store, name: object, tenant_id: str | None) -> Document:
+def find_schedule(store: MongoStore, name: object, tenant_id: str | None) -> Document:
     """Return the schedule with this name or id. Raises ScheduleNotFoundError, or InvalidInputError for several."""
     if not isinstance(name, str) or not name:
         raise InvalidInputError("give a schedule's name")
@@ -123,7 +123,7 @@ def find_schedule(store: Store, name: object, tenant_id: str | None) -> Document
     return found[0]
 
 
-def describe(store: Store, documents: Sequence[Document]) -> list[TaskSchedule]:
+def describe(store: MongoStore, documents: Sequence[Document]) -> list[TaskSchedule]:
     """Describe schedules, with one read of their tasks."""
     now = store.maintenance.now()
     schedules = filter(None, map(readable, documents))
@@ -132,7 +132,7 @@ def describe(store: Store, documents: Sequence[Document]) -> list[TaskSchedule]:
     return [_describe(store, document, tasks, now) for document in documents]
 
 
-def _describe(store: Store, document: Document, tasks: Mapping[str, StoredEffect], now: datetime) -> TaskSchedule:
+def _describe(store: MongoStore, document: Document, tasks: Mapping[str, StoredEffect], now: datetime) -> TaskSchedule:
     identity: dict[str, Any] = {
         "schedule_id": str(document["_id"]),
         "name": one_line(stored_text(document, "name")),
@@ -184,7 +184,7 @@ def _occurrence(record: Record, task: StoredEffect | None, now: datetime) -> Occ
     return Occurrence(**record._asdict(), state=str(state), error_class=error_class)
 
 
-def _state(store: Store, schedule: StoredSchedule, error: str, now: datetime) -> tuple[str, str] | None:
+def _state(store: MongoStore, schedule: StoredSchedule, error: str, now: datetime) -> tuple[str, str] | None:
     if schedule.ended_at:
         return "ended", "no worker has this entry any more"
     if schedule.paused:
@@ -209,13 +209,13 @@ def _results_state(occurrences: Sequence[Occurrence], blocked: int) -> tuple[str
     return "active", ""
 
 
-def failing_schedules(store: Store) -> list[TaskSchedule]:
+def failing_schedules(store: MongoStore) -> list[TaskSchedule]:
     """Return up to 500 schedules that are failing or broken."""
     marked = store.task_schedules.marked_as_failed(_MAX_FAILING)
     return [one for one in describe(store, marked) if one.state in {"failing", "broken"}] if marked else []
 
 
-def schedule_health(store: Store, now: datetime) -> ScheduleHealth:
+def schedule_health(store: MongoStore, now: datetime) -> ScheduleHealth:
     """Return the metrics of schedules."""
     earliest = min(store.task_schedules.earliest().values(), default=now)
     return ScheduleHealth(overdue=max(now - earliest, timedelta(0)), failing=len(failing_schedules(store)))

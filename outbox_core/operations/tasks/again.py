@@ -34,9 +34,10 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.tasks.scan import TaskScan
 
 _CALLS_PER_TRANSACTION = 25
@@ -76,7 +77,9 @@ def _in_order(tasks: Iterable[_Selected]) -> list[_Selected]:
 class Repeater:
     """One command. `new_id` replaces the computed id of the copy, if a single task is selected."""
 
-    def __init__(self, store: Store, runtime: Runtime, request: OperatorRequest, new_id: str | None = None) -> None:
+    def __init__(
+        self, store: MongoStore, runtime: Runtime, request: OperatorRequest, new_id: str | None = None
+    ) -> None:
         self._store = store
         self._runtime = runtime
         self._request = request
@@ -161,7 +164,9 @@ def _first_id(task: StoredEffect) -> str:
     return task_id
 
 
-def retention_warnings(store: Store, runtime: Runtime, scan: TaskScan, default_retention: timedelta) -> tuple[str, ...]:
+def retention_warnings(
+    store: MongoStore, runtime: Runtime, scan: TaskScan, default_retention: timedelta
+) -> tuple[str, ...]:
     """Return a warning if the scan's range begins before the oldest succeeded tasks that are kept."""
     if scan.since is None:
         return ()
@@ -185,7 +190,7 @@ def retention_warnings(store: Store, runtime: Runtime, scan: TaskScan, default_r
     return (f"{left_out}; to repeat all of a subscriber's events, use `{' '.join(words)}`",)
 
 
-def _retentions(store: Store, runtime: Runtime, scan: TaskScan) -> dict[str, timedelta]:
+def _retentions(store: MongoStore, runtime: Runtime, scan: TaskScan) -> dict[str, timedelta]:
     """Return the shortest retention of each task that the scan may select. Workers' reports override this process."""
     reported: dict[str, timedelta] = {}
     with suppress(AccessDeniedError):

@@ -10,8 +10,8 @@ from outbox_core.common.ids import ALL_TENANTS
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import Store
     from outbox_core.tasks.scan import CountsBySubscription
 
 
@@ -40,7 +40,7 @@ class Backlog(NamedTuple):
     """Its dead letters."""
 
 
-def backlogs_of(store: Store, subscriptions: Iterable[Subscription]) -> dict[tuple[str, str], Backlog]:
+def backlogs_of(store: MongoStore, subscriptions: Iterable[Subscription]) -> dict[tuple[str, str], Backlog]:
     """Return the backlogs by tenant and subscription id. That of a declared subscription covers all tenants."""
     by_target = defaultdict(list)
     for subscription in subscriptions:

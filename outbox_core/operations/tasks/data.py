@@ -32,9 +32,10 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.tasks.sql.receipts import Receipts
 
 
@@ -58,7 +59,7 @@ class DataChanger:
 
     def __init__(
         self,
-        store: Store,
+        store: MongoStore,
         runtime: Runtime,
         request: OperatorRequest,
         to: str | None,
@@ -142,7 +143,7 @@ class DataChanger:
 class Retention:
     """A worker's part of retention. MongoDB expires most tasks by itself; these may still be needed."""
 
-    def __init__(self, store: Store, runtime: Runtime, keep_failed: timedelta | None) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime, keep_failed: timedelta | None) -> None:
         self._store = store
         self._runtime = runtime
         self._keep_failed = keep_failed

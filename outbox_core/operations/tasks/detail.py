@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.quotas import Quota
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import ReplacedCall
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.operations.explain.model import EffectExplanation
     from outbox_core.operations.tasks.model import StoredTask
-    from outbox_core.store import Store
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,7 +71,7 @@ class TaskDetail:
 
 
 def task_detail(
-    store: Store,
+    store: MongoStore,
     limits: Limits,
     any_id: object,
     tenant_id: str | None,

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 _MOVED_ON = "it has run since it was selected, and may be in another wait; look at it again"
 
@@ -32,7 +32,7 @@ _MOVED_ON = "it has run since it was selected, and may be in another wait; look 
 class WaitEnder:
     """Ends the waits that began before `as_of`. With `dry_run`, it only counts them."""
 
-    store: Store
+    store: MongoStore
     runtime: Runtime
     request: OperatorRequest
     as_of: datetime

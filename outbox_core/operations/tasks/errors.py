@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.operations.tasks.model import StoredTask
-    from outbox_core.store import Store
     from outbox_core.tasks.scan import ErrorCount, TaskScan
 
 
@@ -73,7 +73,7 @@ class ErrorGroups:
     now: datetime
 
 
-def error_groups(store: Store, scan: TaskScan, limit: int) -> ErrorGroups:
+def error_groups(store: MongoStore, scan: TaskScan, limit: int) -> ErrorGroups:
     """Count the tasks of a scan by cause, and read an example of each."""
     by_cause: dict[tuple[str, str, str], list[ErrorCount]] = defaultdict(list)
     for count in store.search.count_errors(scan) if scan.states else ():
@@ -96,7 +96,7 @@ def error_groups(store: Store, scan: TaskScan, limit: int) -> ErrorGroups:
     return ErrorGroups(groups, len(by_cause) - len(groups), scan.now)
 
 
-def _different_messages(store: Store, counts: Sequence[ErrorCount]) -> dict[str, int]:
+def _different_messages(store: MongoStore, counts: Sequence[ErrorCount]) -> dict[str, int]:
     """Return the number of tasks with each of the messages to show, by the effect id of the latest one.
 
     Messages that differ only in ids or numbers come last, so that they cannot hide one with other words.

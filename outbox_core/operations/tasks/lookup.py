@@ -16,12 +16,12 @@ from outbox_core.tasks.sql.merged import followed
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 _MAX_TENANTS_NAMED = 5
 
 
-def find_task(store: Store, any_id: object, tenant_id: str | None) -> StoredEffect:
+def find_task(store: MongoStore, any_id: object, tenant_id: str | None) -> StoredEffect:
     """Return the effect with this task id or effect id. Raises EffectNotFoundError or InvalidInputError."""
     parts = split_key(any_id) if isinstance(any_id, str) and is_text(any_id) else ()
     match parts:
@@ -37,14 +37,14 @@ def find_task(store: Store, any_id: object, tenant_id: str | None) -> StoredEffe
             raise InvalidInputError(f"{any_id!r:.80} is not a task id")
 
 
-def recognized(store: Store, effect: StoredEffect) -> StoredEffect:
+def recognized(store: MongoStore, effect: StoredEffect) -> StoredEffect:
     """Return an effect as a match if it is the launch of a task."""
     if effect.kind != LAUNCH or effect.is_match:
         return effect
     return effect.with_subscribed(store.search.subscribed_tasks())
 
 
-def _find_in(store: Store, task_id: str, tenant_id: str | None) -> StoredEffect:
+def _find_in(store: MongoStore, task_id: str, tenant_id: str | None) -> StoredEffect:
     """Return the task with an id, or the one into which that call was merged, in one tenant or in any."""
     found = store.results.tasks([task_id], tenant_id)
     if not found and (merged := followed(store.results, task_id, tenant_id)):
@@ -70,14 +70,14 @@ def _not_found(task_id: str, tenant_id: str | None) -> EffectNotFoundError:
     )
 
 
-def rows_by_id(store: Store, effect_ids: Iterable[str]) -> list[StoredEffect]:
+def rows_by_id(store: MongoStore, effect_ids: Iterable[str]) -> list[StoredEffect]:
     """Return the stored effects with these ids, with one read for each tenant."""
     groups = groupby(sorted(effect_ids), lambda one: split_key(one)[0])
     found = (store.tenant(tenant).effects.stored(list(ids)) for tenant, ids in groups if is_id(tenant))
     return [row for rows in found for row in rows.values()]
 
 
-def with_all_steps(store: Store, task: StoredEffect) -> StoredEffect:
+def with_all_steps(store: MongoStore, task: StoredEffect) -> StoredEffect:
     """Return a task of any tenant with the steps that it has moved to pages."""
     tenant_id = split_key(task.effect_id)[0]
     return with_paged_steps(store.tenant(tenant_id), task) if is_id(tenant_id) else task

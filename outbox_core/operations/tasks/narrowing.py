@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.store import Search
+    from outbox_core.operations.tasks.store.search import MongoSearch
 
 _SIZES = (60, 1_000, 10_000)
 """Both ways to find the tasks are tried with these numbers of index keys, until one reaches its end."""
@@ -46,7 +46,7 @@ class Narrowed(NamedTuple):
             yield replace(self.scan, candidates=tuple(one.effect_id for one in batch)), after
 
 
-def narrow(search: Search, scan: TaskScan, most: int) -> Narrowed | None:
+def narrow(search: MongoSearch, scan: TaskScan, most: int) -> Narrowed | None:
     """Return a scan's candidates, or None if they are not fewer than `most` and than the tasks that it would read."""
     if not scan.states or scan.among is not None or scan.tags or not (scan.tenant_id or scan.is_by_name):
         return None
@@ -64,7 +64,7 @@ def narrow(search: Search, scan: TaskScan, most: int) -> Narrowed | None:
     return None
 
 
-def with_rarest_tag_first(search: Search, scan: TaskScan) -> TaskScan:
+def with_rarest_tag_first(search: MongoSearch, scan: TaskScan) -> TaskScan:
     """Return the scan with its tags in the order in which they are cheapest to look up."""
 
     def frequency(entry: str) -> tuple[int, datetime]:
@@ -84,14 +84,14 @@ def in_page_order(scan: TaskScan) -> TaskScan:
     return replace(scan, by_due_time=bool(scan.tags) and is_told_by_time and not has_times)
 
 
-def started_among(search: Search, scan: TaskScan, *, is_page: bool) -> frozenset[str] | None:
+def started_among(search: MongoSearch, scan: TaskScan, *, is_page: bool) -> frozenset[str] | None:
     """Return a scan's `started`. That takes the claims of all workers, of which a tag's page reads only a few."""
     if TaskState.RUNNING not in scan.states and TaskState.WAITING not in scan.states:
         return None
     return search.started(scan.now, _CLAIMS_FOR_TAG_PAGE if is_page and scan.tags else MAX_CLAIMED)
 
 
-def first_tasks(search: Search, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
+def first_tasks(search: MongoSearch, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
     """Return the first matches of a scan. If they are few, other tasks' backlogs are not read."""
     narrowed = narrow(search, scan, max(_SIZES))
     if narrowed is None:

@@ -13,7 +13,7 @@ from outbox_core.operations.tasks.split_secrets import MaskedText
 from outbox_core.tasks.display import hides_arguments, json_text
 
 if TYPE_CHECKING:
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.tasks.output.model import OutputItem
 
 CONTEXT_ITEMS = 100
@@ -27,7 +27,7 @@ class OutputMask:
     with `text`.
     """
 
-    def __init__(self, store: Store, task_id: str, tenant_id: str) -> None:
+    def __init__(self, store: MongoStore, task_id: str, tenant_id: str) -> None:
         self._store = store
         self._task_id = task_id
         self._tenant_id = tenant_id

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 _KEY_PREFIX = "celery-task-meta-"
 """Celery's prefix for the key of a task's state in a result backend."""
@@ -48,7 +48,7 @@ class TaskProgress(NamedTuple):
     total: int = 0
 
 
-def task_progress(store: Store, task_id: str, tenant_id: str | None) -> TaskProgress:
+def task_progress(store: MongoStore, task_id: str, tenant_id: str | None) -> TaskProgress:
     """Read a task's progress. Raises EffectNotFoundError or InvalidInputError."""
     found: Sequence[StoredEffect] = ()
     with UnlessIndexIsPending():  # No worker may have created the indexes yet.
@@ -68,7 +68,7 @@ def task_progress(store: Store, task_id: str, tenant_id: str | None) -> TaskProg
     return TaskProgress(state, task.progress, step, *_members(store, task, state))
 
 
-def _members(store: Store, task: StoredEffect, state: TaskState) -> tuple[int, int]:
+def _members(store: MongoStore, task: StoredEffect, state: TaskState) -> tuple[int, int]:
     """Return how many members of the task's latest called group have ended, and how many it has."""
     if not task.awaited_groups:
         return task.last_group_size, task.last_group_size
@@ -77,12 +77,12 @@ def _members(store: Store, task: StoredEffect, state: TaskState) -> tuple[int, i
     return store.workflows.count_members([(task.tenant_id, task.awaited_groups[-1])])[0]
 
 
-def _of_replacement(store: Store, task: StoredEffect) -> TaskState:
+def _of_replacement(store: MongoStore, task: StoredEffect) -> TaskState:
     """Return the state of a task that a canvas has replaced, from the tasks and chords before the canvas's end."""
     return TaskState.FAILED if store.workflows.has_failure(task.tenant_id, task.task_id) else TaskState.SUSPENDED
 
 
-def progress_of(store: Store, effects: Sequence[StoredEffect]) -> dict[str, str]:
+def progress_of(store: MongoStore, effects: Sequence[StoredEffect]) -> dict[str, str]:
     """Return a line for each task that has one, by effect id, with at most one read.
 
     It is what the task last passed to `set_progress`. For a running task without that, it is what this run last passed

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.searching import ArgumentSearch
-    from outbox_core.store import Store
 
 
 FIRST_READ_SIZE = 1_000
@@ -50,7 +50,7 @@ class Read(NamedTuple):
 class TaskReader:
     """Reads the matches of scans. `ids` are effect ids. If there are any, most terms of a scan are not used."""
 
-    store: Store
+    store: MongoStore
     runtime: Runtime
     search: ArgumentSearch | None
     ids: Sequence[str]

@@ -23,10 +23,11 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.model import StoredTask
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.wiring import Wiring
 
 
@@ -66,7 +67,7 @@ def _computed_id(*parts: str) -> str:
 class Signaller:
     """One command, which sends the same signal to many tasks."""
 
-    def __init__(self, store: Store, runtime: Runtime, request: OperatorRequest, signal: Signal) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime, request: OperatorRequest, signal: Signal) -> None:
         self._store = store
         self._runtime = runtime
         self._request = request

@@ -30,8 +30,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
 
     _Change = Callable[[TenantStore, Sequence[str]], None]
 
@@ -41,7 +42,7 @@ PAGE = 100
 _log = logging.getLogger("outbox.repair")
 
 
-def sweep_tasks(store: Store, runtime: Runtime, *, is_indexed: bool = True) -> int:
+def sweep_tasks(store: MongoStore, runtime: Runtime, *, is_indexed: bool = True) -> int:
     """Deal with one page of the tasks of each kind, and return their number. Raises TransientError.
 
     Until the schema step `deadlines` `is_indexed`, only unfinished tasks are searched for deadlines, and undos wait.
@@ -55,7 +56,7 @@ def sweep_tasks(store: Store, runtime: Runtime, *, is_indexed: bool = True) -> i
     return count
 
 
-def _change_all(store: Store, runtime: Runtime, tasks: Sequence[StoredEffect], change: _Change) -> int:
+def _change_all(store: MongoStore, runtime: Runtime, tasks: Sequence[StoredEffect], change: _Change) -> int:
     groups = by_tenant(tasks).items()
     return sum(_change(runtime, store.tenant(one), [task.effect_id for task in own], change) for one, own in groups)
 
@@ -78,7 +79,9 @@ def _change(runtime: Runtime, tenant: TenantStore, effect_ids: Sequence[str], ch
     return len(effect_ids)
 
 
-def _terminate(store: Store, runtime: Runtime, now: datetime, tenant: TenantStore, effect_ids: Sequence[str]) -> None:
+def _terminate(
+    store: MongoStore, runtime: Runtime, now: datetime, tenant: TenantStore, effect_ids: Sequence[str]
+) -> None:
     request = operator_request("outbox", DEADLINE_PASSED, runtime.entropy.token())
     with open_transaction(tenant, runtime) as opened:
         tasks = tenant.effects.stored(effect_ids, opened.transaction).values()
@@ -91,7 +94,7 @@ def _terminate(store: Store, runtime: Runtime, now: datetime, tenant: TenantStor
     store.maintenance.forget_deadlines(tenant.tenant_id, effect_ids, now)
 
 
-def _start_undos(store: Store, runtime: Runtime, tenant: TenantStore, effect_ids: Sequence[str]) -> None:
+def _start_undos(store: MongoStore, runtime: Runtime, tenant: TenantStore, effect_ids: Sequence[str]) -> None:
     workers = store.workers.all()
     with open_transaction(tenant, runtime) as opened:
         tasks = tenant.effects.stored(effect_ids, opened.transaction).values()

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import StepEntry, UndoEntry
-    from outbox_core.operations.tasks.store.workflows_protocol import WorkflowReads
+    from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 
 UNDO_FIELDS = ("has_undo", "undone_by")
 """The fields that `shows_undos` needs, apart from a task's state."""
@@ -80,7 +80,7 @@ def undo_task_name(undo: UndoEntry) -> str:
     return one_line(stored_text(signatures[0], "task")) if signatures else "(not stored as JSON)"
 
 
-def read_undos(reads: WorkflowReads, tenant_id: str, task_id: str, now: datetime) -> tuple[UndoSummary, ...]:
+def read_undos(reads: MongoWorkflows, tenant_id: str, task_id: str, now: datetime) -> tuple[UndoSummary, ...]:
     """Return the undos of a task, the last added first."""
     task = next(iter(reads.tasks(tenant_id, [task_id], _OWNER)), None)
     if task is None or not task.undos:
@@ -141,7 +141,7 @@ def _before_start(task: StoredEffect, undo: UndoEntry) -> UndoSummary:
 class _StartedUndos:
     """The undos of an undone task. Its call of `outbox.undo` has one step for each undo that it has called."""
 
-    def __init__(self, reads: WorkflowReads, task: StoredEffect, now: datetime) -> None:
+    def __init__(self, reads: MongoWorkflows, task: StoredEffect, now: datetime) -> None:
         self._reads = reads
         self._task = task
         self._now = now

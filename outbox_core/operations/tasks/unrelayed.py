@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.common.limits import Limits
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.tasks.sql.rows import SqlCalls
     from outbox_core.tasks.unstored import Unstored
 
@@ -34,7 +34,9 @@ def state_of(found: Unstored) -> TaskState:
     return TaskState.FAILED if found.waits is Waits.AFTER_FAILURE else TaskState.WAITING
 
 
-def unstored_detail(store: Store, limits: Limits, calls: SqlCalls | None, task_id: str, found: Unstored) -> TaskDetail:
+def unstored_detail(
+    store: MongoStore, limits: Limits, calls: SqlCalls | None, task_id: str, found: Unstored
+) -> TaskDetail:
     """Describe a call. Its arguments are known only if it is in PostgreSQL, and the role may read its row."""
     first = found.first
     tenant_id = first.tenant_id or None

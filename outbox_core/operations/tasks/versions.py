@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.workers import Worker
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.tasks.scan import PathCount
 
 _EXPORTED_WORKFLOWS = 25_000
@@ -85,7 +85,7 @@ def summarize(counts: Sequence[PathCount], workers: Sequence[Worker], scan: Task
     return Versions(versions, patches)
 
 
-def exported_versions(store: Store) -> Versions:
+def exported_versions(store: MongoStore) -> Versions:
     """Count for the metrics, with bounded effort and labels. A zero is left out if its count has stopped early.
 
     Only the tasks that declare versions are counted in full. Of the others, only the index of workflows is read, so

@@ -18,10 +18,11 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.limits.claiming.admission import Admission
     from outbox_core.engine.run.slice import SliceReport
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import PollReport
     from outbox_core.observers.store.protocols import LifecycleDatabase
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.drain import DrainReport
 
 _logger = logging.getLogger("outbox.bootstrap")
@@ -49,7 +50,7 @@ class WorkerMethods(Wiring):
 
         self._effects_tick("the periodic repair", repair_undrained)
 
-    def _effects_tick(self, description: str, tick: Callable[[Store, Runtime], object]) -> None:
+    def _effects_tick(self, description: str, tick: Callable[[MongoStore, Runtime], object]) -> None:
         if self._process.store is not None:
             with self._task_scope(description):
                 tick(self.store, self.runtime)

@@ -20,8 +20,8 @@ from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 _PAGE = 1_000
 _REPAIR_PAGE = 10_000
@@ -32,7 +32,7 @@ _SWEEP_S = 10
 _log = logging.getLogger("outbox.repair")
 
 
-def dispatch_drains(store: Store, runtime: Runtime) -> int:
+def dispatch_drains(store: MongoStore, runtime: Runtime) -> int:
     """Send a hint for each undrained tenant, even one with no subscriptions (E16), and return the count.
 
     A duplicate tick from another beat costs one command.
@@ -42,7 +42,7 @@ def dispatch_drains(store: Store, runtime: Runtime) -> int:
     return hint_undrained(store, runtime)
 
 
-def hint_undrained(store: Store, runtime: Runtime) -> int:
+def hint_undrained(store: MongoStore, runtime: Runtime) -> int:
     """Send a hint for each undrained tenant, and return how many were accepted."""
     dispatched = 0
     after = ""
@@ -52,7 +52,7 @@ def hint_undrained(store: Store, runtime: Runtime) -> int:
     return dispatched
 
 
-def dispatch_slices(store: Store, runtime: Runtime) -> int:
+def dispatch_slices(store: MongoStore, runtime: Runtime) -> int:
     """Send a hint for each tenant with due effects, even one with no subscriptions (E16), and return the count.
 
     Also unblocks ordered effects, resumes effects whose pause was lifted (O09) and fires schedules. A duplicate tick
@@ -69,7 +69,7 @@ def dispatch_slices(store: Store, runtime: Runtime) -> int:
     return dispatched
 
 
-def unblock_tenants(store: Store, runtime: Runtime) -> None:
+def unblock_tenants(store: MongoStore, runtime: Runtime) -> None:
     """Pass on all free ordering keys and complete staged work, for about SLICE_TIME. The rest is announced."""
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     remaining = list(store.maintenance.tenants_to_unblock())
@@ -80,7 +80,7 @@ def unblock_tenants(store: Store, runtime: Runtime) -> None:
         runtime.hints.unblock(tenant_id)
 
 
-def _dispatch_due(store: Store, runtime: Runtime, queues: Mapping[str, Sequence[str]]) -> int:
+def _dispatch_due(store: MongoStore, runtime: Runtime, queues: Mapping[str, Sequence[str]]) -> int:
     accepted = [hint_queue(runtime.hints, tenant_id, queue) for queue, due in queues.items() for tenant_id in due]
     if _other_queues(runtime, queues):
         _check_consumers(store, runtime)
@@ -92,7 +92,7 @@ def _other_queues(runtime: Runtime, stored: Iterable[str]) -> list[str]:
     return sorted({StoredQueue.parse(queue).name for queue in stored} - {"", runtime.default_queue})
 
 
-def _check_consumers(store: Store, runtime: Runtime) -> None:
+def _check_consumers(store: MongoStore, runtime: Runtime) -> None:
     """Raise an alarm for each named queue that has overdue effects and no worker. A process asks once a minute."""
     now = runtime.clock.monotonic()
     due = store.maintenance.due_queues(_QUEUE_CHECK_S)
@@ -107,7 +107,7 @@ def _check_consumers(store: Store, runtime: Runtime) -> None:
             _log.error(text)
 
 
-def _without_listed_worker(store: Store, queues: Sequence[str]) -> Sequence[str]:
+def _without_listed_worker(store: MongoStore, queues: Sequence[str]) -> Sequence[str]:
     """Return the queues to ask the broker about. It also knows the workers that lack the privilege to report."""
     try:
         live = [worker for worker in store.workers.all() if worker.alive]
@@ -116,7 +116,7 @@ def _without_listed_worker(store: Store, queues: Sequence[str]) -> Sequence[str]
     return [queue for queue in queues if not any(worker.consumes(queue) for worker in live)]
 
 
-def repair_undrained(store: Store, runtime: Runtime) -> int:
+def repair_undrained(store: MongoStore, runtime: Runtime) -> int:
     """Restore the undrained flag of each tenant whose counter is ahead of its cursor, and return the count (E16).
 
     A lost flag therefore only delays events. Also updates subscriptions to match the active pauses, and resumes effects
@@ -140,7 +140,7 @@ def _sweep(check: Callable[[int], int], runtime: Runtime) -> None:
                 return
 
 
-def _repair_flags(store: Store) -> int:
+def _repair_flags(store: MongoStore) -> int:
     repaired = 0
     after = ""
     more = True
@@ -154,7 +154,7 @@ def _repair_flags(store: Store) -> int:
     return repaired
 
 
-def _repair_pauses(store: Store, runtime: Runtime) -> None:
+def _repair_pauses(store: MongoStore, runtime: Runtime) -> None:
     if completed := store.pauses.complete():
         _log.warning("repaired %d mismatches between subscriptions and active pauses", completed)
     released = release_paused(store, runtime, resumable_subscriptions(store, runtime), within=runtime.limits.slice_time)

@@ -26,12 +26,16 @@ if TYPE_CHECKING:
 
 
 class MongoDeclarations:
-    """The DeclarationStore in trigger_subscriptions."""
+    """What the code of tasks decides about subscriptions. Every call may raise TransientError.
+
+    The DeclarationStore in trigger_subscriptions.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._subscriptions = database.get_collection("trigger_subscriptions", codec_options=TOLERANT)
 
     def all(self) -> Mapping[str, Declaration]:
+        """Return the readable declarations, in order of id."""
         with translated():
             documents = list(self._subscriptions.find({"tenant_id": ALL_TENANTS}).sort("sub_id", 1))
         found = {}
@@ -47,6 +51,7 @@ class MongoDeclarations:
         return found
 
     def put(self, declaration: Declaration) -> bool:
+        """Store a declaration with its next revision. Returns False if another process has changed it first."""
         fields = encode_subscription(declaration.subscription)
         fields["enabled"] = declaration.state is DeclarationState.ACTIVE
         fields |= {"state": declaration.state.value, "is_task_deleted": declaration.is_task_deleted}
@@ -56,6 +61,7 @@ class MongoDeclarations:
         return not write_unless_duplicate(self._subscriptions, [UpdateOne(query, {"$set": fields}, upsert=True)])
 
     def summary(self) -> object:
+        """Return a small value that changes when a subscription is added, declared again or loses its route."""
         counts = {"all": {"$sum": 1}, "routed": {"$sum": {"$cond": ["$route", 1, 0]}}, "revisions": {"$sum": "$rev"}}
         stages: list[dict[str, Any]] = [
             {"$match": {"bot_id": {"$gt": ""}}},
@@ -65,16 +71,19 @@ class MongoDeclarations:
             return list(self._subscriptions.aggregate(stages))
 
     def targets(self) -> frozenset[str]:
+        """Return the bots and tasks that any subscription names."""
         with translated():
             return frozenset(filter(is_id, self._subscriptions.distinct("bot_id", {"bot_id": {"$gt": ""}})))
 
     def tenant_using(self, sub_id: str) -> str | None:
+        """Return any tenant that has its own subscription with this id, even a disabled one."""
         query = {"tenant_id": {"$gt": "", "$ne": ALL_TENANTS}, "sub_id": sub_id}
         with translated():
             found = self._subscriptions.find_one(query, ["tenant_id"], hint="by_sub_id")
         return None if found is None else str(found["tenant_id"])
 
     def set_routes(self, routes: Mapping[str, Route]) -> None:
+        """Store each task's route in all the subscriptions that name it."""
         writes = []
         for bot_id, route in routes.items():
             stored = route._asdict()

@@ -42,7 +42,10 @@ _BATCH = 10_000
 
 
 class MongoGroup:
-    """A `TenantGroup` on MongoDB."""
+    """A handle for the named tenants only. Every call may raise TransientError, even if partly applied.
+
+    A `TenantGroup` on MongoDB.
+    """
 
     def __init__(
         self,
@@ -63,6 +66,7 @@ class MongoGroup:
 
     @cached_property
     def staged(self) -> MongoStagedEvents:
+        """The staged events of these tenants."""
         return MongoStagedEvents(self._database, self._tenants, self._entropy)
 
     @cached_property
@@ -70,6 +74,7 @@ class MongoGroup:
         return {one: MongoDrainProgress(self._database, one) for one in self._tenants}
 
     def launches(self, event_ids: IdsByTenant, sub_ids: IdsByTenant) -> Mapping[str, LaunchData]:
+        """Return `EventLog.get` and `SubscriptionStore.get` for each tenant in `event_ids`, with one read."""
         found = {tenant: LaunchData({}, {}) for tenant in self._tenants if event_ids.get(tenant) or sub_ids.get(tenant)}
         if not found:
             return found
@@ -102,6 +107,11 @@ class MongoGroup:
         return self._pauses.by_tenant(self._tenants)
 
     def read(self, limit: int) -> Mapping[str, Undrained]:
+        """Read up to `limit` entries per tenant from a majority.
+
+        Omits a tenant that is paused, has no readable cursor, or has unreadable or more than
+        MAX_SUBSCRIPTIONS subscriptions.
+        """
         entries = [{"$match": {"$expr": {"$gt": ["$seq", "$$seq"]}}}, {"$sort": {"seq": 1}}, {"$limit": limit}]
         enabled = [{"$match": {"enabled": {"$ne": False}}}, {"$sort": {"sub_id": 1}}, {"$limit": MAX_SUBSCRIPTIONS + 1}]
         idle = {"paused_at": None, "seq": {"$gte": 0}}
@@ -133,6 +143,7 @@ class MongoGroup:
         return found
 
     def add_cursors(self, tenant_ids: Sequence[str]) -> bool:
+        """Create the cursors that these tenants lack, and return whether there were any."""
         cursors = [new_cursor(one) for one in self._tenants if one in tenant_ids]
         return len(insert_all(self._cursors, cursors)) < len(cursors)
 
@@ -145,6 +156,7 @@ class MongoGroup:
         return Undrained(cursor, entries, with_all_tenants(subscriptions, of_all))
 
     def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
+        """Move each unchanged cursor to the end of its entry, as `DrainProgress.commit` does. Return who moved."""
         prepared = [
             self._progress[tenant].prepare_commit(
                 read, seq=entry.last_seq, marks=read.marks, poison=read.poison, entry=entry
@@ -166,6 +178,7 @@ class MongoGroup:
             return frozenset(cursor["_id"] for cursor in found)
 
     def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
+        """Clear the flag of each tenant whose counter equals its number. Return the tenants that have more to drain."""
         tenants = [tenant for tenant in self._progress if tenant in reached]
         writes = [UpdateOne({"_id": one, "last_seq": reached[one]}, {"$set": {"undrained": False}}) for one in tenants]
         with translated():

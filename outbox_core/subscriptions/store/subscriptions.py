@@ -71,7 +71,10 @@ _USED = {"$currentDate": {"used_at": True}}
 
 
 class MongoSubscriptions:
-    """The SubscriptionStore in trigger_subscriptions."""
+    """A tenant's subscriptions. Every call may raise TransientError. Reads return majority-committed data.
+
+    The SubscriptionStore in trigger_subscriptions.
+    """
 
     def __init__(
         self, database: Database[dict[str, Any]], tenant_id: str, history: SubscriptionHistory, pauses: MongoPauses
@@ -83,6 +86,10 @@ class MongoSubscriptions:
         self._history = history
 
     def add(self, subscription: Subscription) -> bool:
+        """Store a subscription durably on a majority. Return False, changing nothing, if its id exists.
+
+        It starts paused if its id or bot has an active pause.
+        """
         require_own(self._tenant, subscription.tenant_id, "a subscription")
         rejection = self._pauses.insert(subscription, encode_subscription(subscription))
         if rejection is not None and rejection.code != DUPLICATE_KEY:
@@ -92,19 +99,30 @@ class MongoSubscriptions:
         return rejection is None
 
     def enabled(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
+        """Return all enabled subscriptions, including the declared ones, never from a cache.
+
+        Undecodable ones are omitted, so they match nothing, and their errors are passed to `unreadable`.
+        """
         found = self._find({**self._owners, "enabled": {"$ne": False}})
         enabled = [one for one in readable_subscriptions(map(decode_subscription, found), unreadable) if one.enabled]
         own = [one for one in enabled if not one.for_all_tenants]
         return with_all_tenants(own, (one for one in enabled if one.for_all_tenants))
 
     def all(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
+        """Return the tenant's own decodable subscriptions in id order, passing decoding errors to `unreadable`."""
         return readable_subscriptions(map(decode_subscription, self._find({})), unreadable)
 
     def get(self, sub_ids: Iterable[str]) -> Mapping[str, Subscription | str]:
+        """Return own or declared subscriptions by id. Missing ones are omitted; undecodable ones map to their error."""
         found = self._find({**self._owners, "sub_id": {"$in": list(sub_ids)}})
         return by_id((str(decode_leniently(one).get("sub_id")), _decode_uncached(one)) for one in found)
 
     def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
+        """Atomically store the EDITABLE fields of `change(current)` and return the result. `change` may run twice.
+
+        The pauses of a new bot replace those of the old one. Raises SubscriptionNotFoundError, or InvalidInputError
+        if the stored subscription cannot be decoded.
+        """
         query = {"tenant_id": self._tenant, "sub_id": sub_id}
 
         def write(session: ClientSession | None) -> Subscription:
@@ -123,6 +141,11 @@ class MongoSubscriptions:
     def set_enabled(
         self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None, since: datetime | None = None
     ) -> bool:
+        """Enable (with a new horizon) or disable a subscription. Return whether it changed.
+
+        A shared one starts at the time `since` instead. An already enabled subscription keeps its start.
+        Raises SubscriptionNotFoundError.
+        """
         changed: dict[str, Any] = {"enabled": enabled}
         if horizon is not None:
             changed |= encode_horizon(horizon)
@@ -140,6 +163,11 @@ class MongoSubscriptions:
         return False
 
     def remember(self, subscriptions: Sequence[Subscription]) -> str:
+        """Store a snapshot of these subscriptions for the life of the journal, and return the set's name.
+
+        Names are deterministic, and "" is the empty set. Repeating a set in the same process costs nothing. Pass the
+        subscriptions as read, each with its `version`.
+        """
         name = name_of_set(subscriptions)
         if name:
             is_shared = all(one.for_all_tenants for one in subscriptions)
@@ -147,36 +175,52 @@ class MongoSubscriptions:
         return name
 
     def remembered(self, name: str) -> Sequence[Subscription] | None:
+        """Return a stored subscription set in id order, or None if it is missing."""
         own = self._history.read(self._tenant, name) if name else []
         return self._history.read(ALL_TENANTS, name) if own is None else own
 
     def versions(self, sub_id: str) -> Sequence[Subscription]:
+        """Return all stored versions of a subscription, omitting undecodable ones."""
         return self._history.versions(self._tenant, sub_id)
 
     def pauses(self) -> frozenset[Scope]:
+        """Return the active pauses of this tenant, its subscriptions and its bots, and of bots for all tenants.
+
+        Needed for effects whose subscription was removed. An existing subscription has its own `paused` flag.
+        """
         return self._pauses.of_tenant(self._tenant)
 
     def pauses_and_hold(self, endpoint_key: str) -> tuple[frozenset[Scope], timedelta]:
+        """Return `pauses`, and how much longer an endpoint is held, or zero. It is one read."""
         return read_pauses_and_hold(self._subscriptions.database, self._tenant, endpoint_key)
 
     def pause(self, scope: Scope, request: OperatorRequest) -> bool:
+        """Like `PauseStore.pause`, for a subscription of this tenant or of all tenants."""
         if scope.tenant_id != ALL_TENANTS:
             require_own(self._tenant, scope.tenant_id, "a pause")
         return self._pauses.pause(scope, request)
 
     def due_deliveries(self, backlog: Backlog, senders: Sequence[str]) -> Mapping[str, Sequence[str]]:
+        """Return the ids of these bots' launches by subscription, oldest first. It reads the backlog's last 10,000."""
         return due_deliveries(self._subscriptions.database, self._tenant, backlog, senders)
 
     def advance_deliveries(self, effect_ids: Sequence[str], before: datetime) -> None:
+        """Give these launches increasing due times just before `before`, if they are still pending and due."""
         advance_deliveries(self._subscriptions.database, self._tenant, effect_ids, before)
 
     def release_deliveries(self, sub_id: str) -> None:
+        """Move a subscription's deliveries out of the stored queues of endpoints, and make the postponed ones due.
+
+        For a shared subscription, this covers all tenants. Claimed deliveries are left alone.
+        """
         release_deliveries(self._subscriptions.database, self._tenant, sub_id)
 
     def free_ordering_keys(self, sub_id: str) -> None:
+        """Take their keys from a removed webhook's deliveries, which would block those of a new one with its id."""
         free_ordering_keys(self._subscriptions.database, self._tenant, sub_id)
 
     def remove(self, sub_id: str) -> bool:
+        """Delete a subscription and return whether it existed."""
         with translated():
             return self._subscriptions.delete_one({"tenant_id": self._tenant, "sub_id": sub_id}).deleted_count == 1
 

@@ -32,7 +32,7 @@ from outbox_core.tasks.sql.merged import COPY_RESULT, store_alias
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.tasks.claimed import ClaimedTask
 
 
@@ -68,7 +68,7 @@ def _continuing_the_call(original: Callable[..., Any]) -> Callable[..., Any]:
     return replace
 
 
-def _take_own_id(store: Store, run: ClaimedTask, own_id: str) -> None:
+def _take_own_id(store: MongoStore, run: ClaimedTask, own_id: str) -> None:
     """Make an id lead to the running call, and revoke that call if the id has been revoked since it was made.
 
     A revocation is stored before it follows the alias, so one of the two sees the other.

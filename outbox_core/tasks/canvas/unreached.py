@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 _REVIEW_PAGE = 10_000
 
 
-def members_held_by(store: Store, holder: StoredEffect) -> list[NewTask]:
+def members_held_by(store: MongoStore, holder: StoredEffect) -> list[NewTask]:
     """Return the calls in a call of STORE_CALLS. If they cannot be read, no worker can store them either."""
     try:
         outline = json.loads(holder.message)
@@ -31,19 +31,19 @@ def members_held_by(store: Store, holder: StoredEffect) -> list[NewTask]:
         return []
 
 
-def held_members(store: Store) -> Iterator[NewTask]:
+def held_members(store: MongoStore) -> Iterator[NewTask]:
     """Yield the members of wide groups that no worker has stored yet."""
     for holder in store.unreached.holders():
         yield from members_held_by(store, holder)
 
 
-def still_to_come(store: Store, task_ids: Collection[str]) -> set[str]:
+def still_to_come(store: MongoStore, task_ids: Collection[str]) -> set[str]:
     """Return the ids that a canvas may still call, if necessary after an operator's retry."""
     held = {one for call in held_members(store) for one in (call.task_id, *(call.place.later if call.place else ()))}
     return held.intersection(task_ids) | {task_id for task_id, _ in store.unreached.planned(task_ids)}
 
 
-def review_revocations(store: Store) -> None:
+def review_revocations(store: MongoStore) -> None:
     """End the lasting revocations whose tasks can neither be called by a canvas nor be retried."""
     keys = {key: split_key(key)[-1] for key in store.unreached.due_revocations(_REVIEW_PAGE)}
     if not keys:

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.tasks.output.buffers import Buffer
-    from outbox_core.tasks.output.model import Entry, OutputStore, Page, Position
+    from outbox_core.tasks.output.model import Entry, Page, Position
+    from outbox_core.tasks.output.store.pages import MongoOutput
 
 _TICK_S = 0.2
 _COLLISION_PAUSE_S = 0.02
@@ -33,7 +34,7 @@ class Flusher:
     Only that thread sends commands, so a task's time limit or transaction cannot interrupt another task's output.
     """
 
-    def __init__(self, store: OutputStore) -> None:
+    def __init__(self, store: MongoOutput) -> None:
         self._store = store
         self._lock = threading.Lock()
         self._has_work = threading.Condition(self._lock)

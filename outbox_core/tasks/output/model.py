@@ -9,16 +9,14 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.engine.model.states import State
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-    from contextlib import AbstractContextManager
+    from collections.abc import Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.errors import OutboxError
 
 MAX_VALUE_BYTES = 64 * 1024
 MAX_STREAM_BYTES = 16 * 1024 * 1024
@@ -136,52 +134,3 @@ class Plan(NamedTuple):
     progress: Progress
     queue: str
     """The stored queue of a task, or "" for a chord."""
-
-
-class OutputReads(Protocol):
-    """Reads from a majority, none of which sees older data than the one before it. Each may raise TransientError."""
-
-    commands: int
-    """The number of commands so far."""
-
-    def tasks(self, task_ids: Collection[str]) -> Sequence[StoredEffect]:
-        """Return the tasks of all tenants that have these ids and have not expired, without their data."""
-
-    def callers(self, task_ids: Collection[str]) -> Sequence[StoredEffect]:
-        """Like `tasks`, with the revocation and the steps without a value, whose called tasks may still run."""
-
-    def merged(self, call_ids: Collection[str]) -> Mapping[str, tuple[str, str]]:
-        """Return the tenant and the id of the task that runs for each of these calls, if it was merged."""
-
-    def plans(self, task_ids: Collection[str]) -> Sequence[Plan]:
-        """Return the tasks and chords of all tenants that name one of these ids and have not expired."""
-
-    def pages_at(self, starts: Collection[Position]) -> Sequence[Page]:
-        """Return the pages that start exactly at these positions."""
-
-    def pages_from(self, starts: Collection[Position], length: int) -> tuple[Sequence[Page], bool]:
-        """Return the pages that start within `length` offsets from these positions, and whether that is all of them."""
-
-    def end(self, key: str) -> End:
-        """Return the end of a stream."""
-
-
-class OutputStore(Protocol):
-    """The output of all tenants. Every call may raise TransientError."""
-
-    is_in_memory: bool
-
-    def reading(self) -> AbstractContextManager[OutputReads]:
-        """Begin a series of reads."""
-
-    def insert(self, pages: Sequence[Page]) -> Mapping[Position, OutboxError | None]:
-        """Store pages, and return the error of each one that was refused. It is None if a page starts there already."""
-
-    def parts(self, key: str) -> Collection[str]:
-        """Return the parts that have items in a stream."""
-
-    def claims(self, effect_ids: Collection[str]) -> Mapping[str, str]:
-        """Return the current claim id of each of these tasks that is claimed."""
-
-    def sweep(self, limit: int) -> int:
-        """Check up to `limit` pages that are due, and return their number. Deletes the streams whose calls are gone."""

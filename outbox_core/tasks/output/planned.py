@@ -10,13 +10,13 @@ from outbox_core.tasks.output.model import Progress, progress_of
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.tasks.output.model import OutputReads
+    from outbox_core.tasks.output.store.pages import MongoOutputReads
 
 _Call = tuple[str, str]
 """A task id and its tenant."""
 
 
-def read_planned(reads: OutputReads, task_ids: set[str]) -> Mapping[str, Mapping[str, Progress]]:
+def read_planned(reads: MongoOutputReads, task_ids: set[str]) -> Mapping[str, Mapping[str, Progress]]:
     """Return the progress of what precedes each task that a canvas plans, by task id and tenant."""
     plans = [(task_id, plan) for plan in reads.plans(task_ids) for task_id in task_ids.intersection(plan.later)]
     progress: dict[_Call, Progress] = {}

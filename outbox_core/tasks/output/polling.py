@@ -23,8 +23,9 @@ from outbox_core.tasks.output.sources import Source, Sources
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from outbox_core.tasks.output.model import OutputReads, OutputStore, Page
+    from outbox_core.tasks.output.model import Page
     from outbox_core.tasks.output.sources import Wanted
+    from outbox_core.tasks.output.store.pages import MongoOutput, MongoOutputReads
 
 _ROUND_S = 0.1
 _COMMANDS_PER_S = 30
@@ -58,7 +59,7 @@ class Batch(NamedTuple):
     has_ended: bool
 
 
-def read_batches(reads: OutputReads, cursors: Collection[Cursor]) -> dict[Cursor, Batch | Exception]:
+def read_batches(reads: MongoOutputReads, cursors: Collection[Cursor]) -> dict[Cursor, Batch | Exception]:
     """Return what follows each cursor. The calls are read first, because all pages are stored before an outcome."""
     sources = Sources(reads, {cursor.wanted for cursor in cursors})
     results: dict[Cursor, Batch | Exception] = {}
@@ -71,7 +72,7 @@ def read_batches(reads: OutputReads, cursors: Collection[Cursor]) -> dict[Cursor
     return results | read_streams(reads, found)
 
 
-def read_streams(reads: OutputReads, found: Mapping[Cursor, Source]) -> dict[Cursor, Batch]:
+def read_streams(reads: MongoOutputReads, found: Mapping[Cursor, Source]) -> dict[Cursor, Batch]:
     """Return what follows each cursor in its stream."""
     # A quiet stream costs one index key. Only the others are read as ranges.
     starts = {cursor: cursor.start(source.key) for cursor, source in found.items() if source.key}
@@ -108,7 +109,7 @@ class OutputPoller:
     A reader asks again only after it has used its batch, so a slow or abandoned one costs nothing.
     """
 
-    def __init__(self, store: OutputStore) -> None:
+    def __init__(self, store: MongoOutput) -> None:
         self._store = store
         self._lock = threading.Lock()
         self._waiting: dict[Future[Batch], Cursor] = {}

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.tasks.output.model import OutputReads
+    from outbox_core.tasks.output.store.pages import MongoOutputReads
 
 _T = TypeVar("_T")
 
@@ -47,7 +47,7 @@ class Source(NamedTuple):
 class Sources:
     """Reads the calls of many readers together, and the calls that their streams depend on."""
 
-    def __init__(self, reads: OutputReads, wanted: Collection[Wanted]) -> None:
+    def __init__(self, reads: MongoOutputReads, wanted: Collection[Wanted]) -> None:
         self._reads = reads
         self._tasks: dict[str, dict[str, StoredEffect]] = defaultdict(dict)
         """By task id and tenant."""

@@ -12,10 +12,10 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.tasks.output.model import OutputReads
+    from outbox_core.tasks.output.store.pages import MongoOutputReads
 
 
-def with_writers(reads: OutputReads, calls: Collection[StoredEffect]) -> set[str]:
+def with_writers(reads: MongoOutputReads, calls: Collection[StoredEffect]) -> set[str]:
     """Return the effect ids of the calls below which a task may still write. Each level of tasks takes one command."""
     streams = {call.effect_id: stored_stream_of(call) for call in calls}
     found: set[str] = set()

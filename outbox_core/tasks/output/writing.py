@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from outbox_core.tasks.claimed import ClaimedTask
     from outbox_core.tasks.output.flushing import Flusher
-    from outbox_core.tasks.output.model import OutputStore
+    from outbox_core.tasks.output.store.pages import MongoOutput
     from outbox_core.tasks.run_state import RunState
 
 _stored_step: ContextVar[str] = ContextVar("outbox_output_step", default="")
@@ -202,7 +202,7 @@ class RunOutput:
                 if place not in self._begun and self._part(place) in self._earlier_parts:
                     self._add(EMPTY, place)
 
-    def _read_parts(self, store: OutputStore) -> Collection[str]:
+    def _read_parts(self, store: MongoOutput) -> Collection[str]:
         """Wait while MongoDB is down. A role that may not read output must still run the tasks that write none."""
         effect = self._run.effect
         runtime = self._run.runtime

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
     from outbox_core.tasks.periodic.stored import Definition, Record
 
     Document = Mapping[str, Any]
@@ -110,7 +110,13 @@ class Firing:
     """
 
     def __init__(
-        self, store: Store, runtime: Runtime, entries: Entries, *, all_entries: bool = False, at_run_time: bool = True
+        self,
+        store: MongoStore,
+        runtime: Runtime,
+        entries: Entries,
+        *,
+        all_entries: bool = False,
+        at_run_time: bool = True,
     ) -> None:
         """With `all_entries`, it also fires those of the app's entries that this process lacks."""
         self._store = store

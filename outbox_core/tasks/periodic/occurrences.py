@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.engine.model.effect import NewTask
-    from outbox_core.engine.model.workers import WorkerStore
+    from outbox_core.engine.store.workers import MongoWorkers
     from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule
     from outbox_core.tasks.periodic.timing import Timing
@@ -113,7 +113,7 @@ def stored_call(definition: Definition) -> NewTask:
     return calls[0]
 
 
-def routed_call(definition: Definition, runtime: Runtime, workers: WorkerStore) -> NewTask:
+def routed_call(definition: Definition, runtime: Runtime, workers: MongoWorkers) -> NewTask:
     """Like `stored_call`, in the queue that this process's routes give to the task, unless it is another service's."""
     call = stored_call(definition)
     handler = runtime.tasks.get(call.bot_id)

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
     from outbox_core.tasks.periodic.stored import Definition
 
 _MAX_FORMER = 50
@@ -48,7 +48,7 @@ def defined(old: StoredSchedule | None, definition: Definition, now: datetime) -
 
 
 def write(
-    store: Store,
+    store: MongoStore,
     runtime: Runtime,
     read: Mapping[str, Any] | None,
     schedule: StoredSchedule,
@@ -61,7 +61,9 @@ def write(
     return store.task_schedules.update([(read, values)], transaction)
 
 
-def save(store: Store, runtime: Runtime, definition: Definition, transaction: Transaction | None) -> StoredSchedule:
+def save(
+    store: MongoStore, runtime: Runtime, definition: Definition, transaction: Transaction | None
+) -> StoredSchedule:
     """Create or replace a schedule. One that is unchanged costs a read and no write."""
     while True:
         read = store.task_schedules.get(definition.key, transaction)

@@ -12,17 +12,14 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from functools import cached_property
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import TASKS, join_key
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.periodic.timing import Timing
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from outbox_core.common.transactions import Transaction
-    from outbox_core.engine.model.stored import StoredEffect
+    from collections.abc import Mapping, Sequence
 
     Document = Mapping[str, Any]
 
@@ -186,45 +183,3 @@ def _record(stored: object) -> Record:
             return Record(at, outcome, task_id, number, is_manual)
         case _:
             raise TypeError("a record of an occurrence is unreadable")
-
-
-class TaskScheduleStore(Protocol):
-    """Documents may be damaged. Every call may raise TransientError."""
-
-    def get(self, key: str, transaction: Transaction | None = None) -> Document | None:
-        """Return a document."""
-
-    def named(self, name: str, tenant_id: str | None, limit: int) -> Sequence[Document]:
-        """Return the schedules with a name, in one tenant or in any."""
-
-    def page(self, prefix: str, after: str, limit: int, tenant_id: str | None = None) -> Sequence[Document]:
-        """Return the schedules whose ids have a prefix and follow `after`, by id."""
-
-    def due(
-        self, app: str, keys: Collection[str] | None, until: datetime, limit: int, but: Collection[str]
-    ) -> Sequence[Document]:
-        """Return the schedules that are due by a time, earliest first.
-
-        Of entries, only those of `app` with these `keys` are included, or all of the app's for None.
-        """
-
-    def due_among(self, keys: Collection[str], until: datetime) -> Sequence[Document]:
-        """Return those of these schedules that are due by a time, earliest first."""
-
-    def earliest(self) -> Mapping[str, datetime]:
-        """Return the first `fire_at` of each app, and of "" for the other schedules."""
-
-    def marked_as_failed(self, limit: int) -> Sequence[Document]:
-        """Return the schedules that have `has_failed`."""
-
-    def outcomes(self, effect_ids: Collection[str]) -> Mapping[str, StoredEffect]:
-        """Return the fields from which the states of these tasks are derived."""
-
-    def add(self, key: str, values: Document, transaction: Transaction | None = None) -> bool:
-        """Insert a document. Returns False if its id is taken."""
-
-    def update(self, changes: Sequence[tuple[Document, Document]], transaction: Transaction | None = None) -> bool:
-        """Set fields of documents that were read. Returns False if one no longer has the `revision` that it had."""
-
-    def remove(self, key: str, transaction: Transaction | None = None) -> bool:
-        """Delete a schedule, and return whether it existed."""

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule
 
@@ -37,7 +37,7 @@ _log = logging.getLogger("outbox.schedules")
 class EntrySync:
     """Stores one process's entries. Every method may raise TransientError, and can then be called again."""
 
-    def __init__(self, store: Store, runtime: Runtime, entries: Entries) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime, entries: Entries) -> None:
         self._store = store
         self._runtime = runtime
         self._entries = entries

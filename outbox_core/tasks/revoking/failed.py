@@ -24,15 +24,16 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
 
 REVOKED_AFTER_FAILURE = "it was cancelled with `revoke`"
 
 
 def revoke_failed(
-    store: Store,
+    store: MongoStore,
     runtime: Runtime,
     task_ids: Sequence[str],
     tenant_id: str | None,

@@ -17,7 +17,7 @@ from outbox_core.tasks.sql.rows import text_of_call
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 
 class Target(NamedTuple):
@@ -40,7 +40,9 @@ class Owners(NamedTuple):
     """Also those whose call a canvas has not reached, whose replacement has the id, or that is not in MongoDB yet."""
 
 
-def find_owners(store: Store, rows_wait: Callable[[Sequence[str]], bool | None], task_ids: Sequence[str]) -> Owners:
+def find_owners(
+    store: MongoStore, rows_wait: Callable[[Sequence[str]], bool | None], task_ids: Sequence[str]
+) -> Owners:
     """Return the owners of these ids. A call that another process has not stored yet cannot be found."""
     stored: dict[str, set[str]] = {task_id: set() for task_id in task_ids}
     for task in store.results.tasks(task_ids, latest=True) if task_ids else ():

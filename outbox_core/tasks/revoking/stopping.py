@@ -36,10 +36,10 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.protocols import EffectWriter
+    from outbox_core.engine.store.effects import MongoEffectStore
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 _KEYS_PER_REVOKE = 10_000
 _MAX_LIKELY_TENANTS = 50
@@ -55,7 +55,7 @@ def valid_task_ids(task_ids: Iterable[Id]) -> list[str]:
 
 
 def revoke_targets(
-    store: Store,
+    store: MongoStore,
     runtime: Runtime,
     targets: Sequence[Target],
     owners: Owners,
@@ -76,7 +76,7 @@ def revoke_targets(
     return [task for tenant_id, task_ids in by_tenant.items() for task in revoke(task_ids, tenant_id)]
 
 
-def _revoke_early(store: Store, targets: Sequence[Target], owners: Owners, keep: timedelta) -> None:
+def _revoke_early(store: MongoStore, targets: Sequence[Target], owners: Owners, keep: timedelta) -> None:
     """Remember the ids that no stored task has, as Celery does, so that later calls are cancelled."""
     keys = []
     for task_id, tenant_id in targets:
@@ -89,7 +89,7 @@ def _revoke_early(store: Store, targets: Sequence[Target], owners: Owners, keep:
         store.maintenance.remember_revoked(keys, keep)
 
 
-def with_early_revocations(effects: EffectWriter, runtime: Runtime, calls: Sequence[NewTask]) -> Sequence[NewTask]:
+def with_early_revocations(effects: MongoEffectStore, runtime: Runtime, calls: Sequence[NewTask]) -> Sequence[NewTask]:
     """Return the calls, and mark those whose ids have early revocations. A marked call is not merged with others."""
     keys = [task_key(call.tenant_id, call.task_id) for call in calls if call.has_given_id]
     if not keys:
@@ -103,7 +103,7 @@ def with_early_revocations(effects: EffectWriter, runtime: Runtime, calls: Seque
 
 
 def revoke_tasks(
-    store: Store,
+    store: MongoStore,
     runtime: Runtime,
     task_ids: Sequence[str],
     tenant_id: str | None,
@@ -135,7 +135,7 @@ def revoke_tasks(
 
 
 def _stopped_earlier(
-    store: Store, task_ids: Sequence[str], tenant_id: str | None, revoked: Sequence[Revoked]
+    store: MongoStore, task_ids: Sequence[str], tenant_id: str | None, revoked: Sequence[Revoked]
 ) -> list[Revoked]:
     """Return those of the tasks that an earlier stop has ended, because the tasks that they called may still run."""
     ended = _others(task_ids, revoked)
@@ -149,7 +149,7 @@ def _stopped_earlier(
 
 
 def _revoke(
-    store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, **how: bool
+    store: MongoStore, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, **how: bool
 ) -> list[Revoked]:
     from outbox_core.subscriptions.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
 
@@ -197,21 +197,21 @@ def _others(task_ids: Sequence[str], revoked: Sequence[Revoked]) -> list[str]:
     return sorted(set(task_ids).difference(task.task_id for task in revoked))
 
 
-def end_own_revoked(store: Store, runtime: Runtime, calls: Sequence[NewTask]) -> None:
+def end_own_revoked(store: MongoStore, runtime: Runtime, calls: Sequence[NewTask]) -> None:
     """End the delayed calls that this process has revoked before their commit. Never raises a store error."""
     if task_ids := list({call.task_id for call in calls}.intersection(_not_found.copy())):
         with suppress(OutboxError):  # The sweep ends them.
             _end_revoked(store, runtime, task_ids)
 
 
-def end_lately_revoked(store: Store, runtime: Runtime) -> None:
+def end_lately_revoked(store: MongoStore, runtime: Runtime) -> None:
     """End the delayed calls that any process has revoked before their commit."""
     keys = store.maintenance.revoked_within(LONGEST_TRANSACTION, _MAX_REMEMBERED)
     if task_ids := list({split_key(key)[-1] for key in keys}):
         _end_revoked(store, runtime, task_ids)
 
 
-def _end_revoked(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:
+def _end_revoked(store: MongoStore, runtime: Runtime, task_ids: Sequence[str]) -> None:
     """A worker would drop these calls only when they are due, and they would hold their ordering keys until then.
 
     This also ends a call whose sender has read the early revocations just before its own was stored.
@@ -227,7 +227,7 @@ def _end_revoked(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> Non
         revoke_tasks(store, runtime, sorted({task.task_id for task in revoked}), tenant_id)
 
 
-def await_polls_if_unknown(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:
+def await_polls_if_unknown(store: MongoStore, runtime: Runtime, task_ids: Sequence[str]) -> None:
     """Wait until every worker has read these revocations, if one may be of an uncommitted call of any tenant."""
     from outbox_core.subscriptions.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
 
@@ -245,7 +245,9 @@ def _likely_tenants(unfinished: Sequence[str]) -> list[str]:
     return list(tenants)[:_MAX_LIKELY_TENANTS]
 
 
-def _revoke_matches(store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None) -> list[Revoked]:
+def _revoke_matches(
+    store: MongoStore, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None
+) -> list[Revoked]:
     """Cancel the unfinished matches whose calls would have these ids."""
     call_ids = list(filter(may_be_call_id, task_ids))
     if not call_ids:
@@ -256,7 +258,7 @@ def _revoke_matches(store: Store, runtime: Runtime, task_ids: Sequence[str], ten
     return [Revoked(match.tenant_id, match.task_id, match.queue.name, claimed=False) for match in cancelled]
 
 
-def _cancel_match(store: Store, runtime: Runtime, match: StoredEffect) -> bool:
+def _cancel_match(store: MongoStore, runtime: Runtime, match: StoredEffect) -> bool:
     tenant = store.tenant(match.tenant_id)
     request = operator_request("outbox", "its task was cancelled", runtime.entropy.token())
 

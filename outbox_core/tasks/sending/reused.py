@@ -22,12 +22,13 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.store import TenantStore
     from outbox_core.tasks.sending.same_arguments import Decode
 
 
 def reused_task_ids(
-    store: Store, checks: Checks, calls: Sequence[NewTask], within: object, decode: Decode | None = None
+    store: MongoStore, checks: Checks, calls: Sequence[NewTask], within: object, decode: Decode | None = None
 ) -> list[ReusedId]:
     """Return the dropped calls whose ids belong to other tasks, and keep those that have other arguments.
 
@@ -45,7 +46,7 @@ def reused_task_ids(
 
 
 def compare_duplicate(
-    store: Store, checks: Checks, call: NewTask, stored: StoredEffect, within: object, decode: Decode | None
+    store: MongoStore, checks: Checks, call: NewTask, stored: StoredEffect, within: object, decode: Decode | None
 ) -> ReusedId | None:
     """Return the reused id if a dropped call and the stored one differ in task or schema.
 

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 _log = logging.getLogger("outbox.relay")
 
@@ -29,7 +29,7 @@ _CONFLICT_WAIT_S = 0.02
 
 
 def relay_staged(
-    store: Store, runtime: Runtime, keys: Collection[StagedKey], *, is_retry: bool = False
+    store: MongoStore, runtime: Runtime, keys: Collection[StagedKey], *, is_retry: bool = False
 ) -> set[StagedKey]:
     """Complete one batch of these keys' work, and return the keys that need another. Raises TransientError."""
     more: set[StagedKey] = set()
@@ -41,7 +41,9 @@ def relay_staged(
     return more
 
 
-def _merge_calls(store: Store, runtime: Runtime, keys: Collection[StagedKey], *, wakes: bool = False) -> set[StagedKey]:
+def _merge_calls(
+    store: MongoStore, runtime: Runtime, keys: Collection[StagedKey], *, wakes: bool = False
+) -> set[StagedKey]:
     tenant_ids = sorted({key.tenant_id for key in keys})
     effects = store.group(tenant_ids).effects
     with store.tenant(tenant_ids[0]).transactions.begin() as transaction:
@@ -58,7 +60,7 @@ def _merge_calls(store: Store, runtime: Runtime, keys: Collection[StagedKey], *,
     return set() if done.is_complete else set(keys)
 
 
-def confirm_results(store: Store, runtime: Runtime, calls: Sequence[NewTask], results: Mapping[str, Any]) -> None:
+def confirm_results(store: MongoStore, runtime: Runtime, calls: Sequence[NewTask], results: Mapping[str, Any]) -> None:
     """Merge committed calls whose results have got another task's id, and correct those whose task has started.
 
     The sender does this itself, because it could not learn later what a worker has decided. Never raises a store error.
@@ -79,7 +81,7 @@ def confirm_results(store: Store, runtime: Runtime, calls: Sequence[NewTask], re
                 results[call_id].duplicate = call_id in merged
 
 
-def unblock_and_relay(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -> None:
+def unblock_and_relay(store: MongoStore, runtime: Runtime, tenant_ids: Sequence[str]) -> None:
     """Pass on the tenants' free ordering keys, and complete their staged work for about SLICE_TIME."""
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     effects = store.group(tenant_ids).effects

@@ -51,9 +51,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.common.checks import Checks
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.engine.workflows.steps import Recipient
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
 
 _logger = logging.getLogger("outbox.run")
 
@@ -70,7 +71,7 @@ class InboxFullError(InvalidInputError):
 
 
 def send_signal(
-    store: Store,
+    store: MongoStore,
     runtime: Runtime,
     tenant_id: str | None,
     task_id: str,
@@ -137,7 +138,7 @@ def _turn(tenant_id: str, task_id: str, timeout_s: float) -> Iterator[None]:
             lock.release()
 
 
-def _keep_inbox_open(store: Store, recipient: Recipient, signal: Signal) -> None:
+def _keep_inbox_open(store: MongoStore, recipient: Recipient, signal: Signal) -> None:
     """Keep a run that has not seen a signal's stored delivery from closing the inbox, or raise if it has done so."""
     while not (recipient.has_signal or store.tenant(recipient.tenant_id).effects.keep_inbox_open(recipient)):
         recipient = find_recipient(store, recipient.tenant_id, recipient.task_id, signal.signal_id, None)
@@ -146,7 +147,7 @@ def _keep_inbox_open(store: Store, recipient: Recipient, signal: Signal) -> None
 
 
 def _send_to_canvas(
-    store: Store, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object
+    store: MongoStore, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object
 ) -> bool:
     """Store the delivery of a relayed signal whose task comes later in a canvas. Returns False if it does not."""
     for searched in tenants_to_search(task_id, tenant_id):
@@ -219,7 +220,7 @@ def undelivered_signals(store: TenantStore, task_id: str, *other_keys: str) -> i
     return store.effects.count_in_key(_delivery_key(task_id).name, *other_keys)
 
 
-def find_recipient(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:
+def find_recipient(store: MongoStore, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:
     """Find a task in the given tenant, or else in the first of those that the sender may mean."""
     for searched in tenants_to_search(task_id, tenant_id):
         if recipient := _find_in(store, searched, task_id, signal_id, within):
@@ -227,7 +228,9 @@ def find_recipient(store: Store, tenant_id: str | None, task_id: str, signal_id:
     raise EffectNotFoundError(f"there is no task {task_id}")
 
 
-def _find_in(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient | None:
+def _find_in(
+    store: MongoStore, tenant_id: str | None, task_id: str, signal_id: str, within: object
+) -> Recipient | None:
     """Find a task in the given tenant, or else in the current one or the only one that has it."""
     tenant = store.tenant(tenant_id or current_tenant.get())
     read = partial(tenant.effects.recipient, task_id, signal_id=signal_id)

@@ -33,9 +33,9 @@ from outbox_core.tasks.signals.delivering import headers_of, send_signal
 from outbox_core.tasks.sql.rows import encode_row
 
 if TYPE_CHECKING:
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.engine.workflows.steps import Signal
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 
 class Signature(Protocol):
@@ -106,7 +106,7 @@ def route_key(call: NewTask, signal_id: str) -> str:
 
 
 def send_to_entity(
-    store: Store, runtime: Runtime, call: NewTask, signal: Signal, *, may_repeat: bool, is_late: bool = False
+    store: MongoStore, runtime: Runtime, call: NewTask, signal: Signal, *, may_repeat: bool, is_late: bool = False
 ) -> bool | None:
     """Like `send_signal`, for an entity. Raises CallEndedError while its call is ending, or its undos are running.
 

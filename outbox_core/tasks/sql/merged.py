@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from outbox_core.engine.model.stored_values import StoredValue
-    from outbox_core.store import ResultStore
+    from outbox_core.tasks.store.results import MongoResults
 
 COPY_RESULT = "outbox.copy_result"
 
@@ -34,7 +34,7 @@ class MergedInto(NamedTuple):
     task_id: str
 
 
-def merged_into(results: ResultStore, call_ids: Sequence[str], tenant_id: str | None) -> dict[str, MergedInto]:
+def merged_into(results: MongoResults, call_ids: Sequence[str], tenant_id: str | None) -> dict[str, MergedInto]:
     """Return the task of each of these calls that the relay has merged, in one tenant or in any."""
     values = results.values(receipt_keys(call_ids, tenant_id), latest=True) if call_ids else {}
     return read_receipts(values, call_ids, tenant_id)
@@ -50,7 +50,7 @@ def receipt_keys(call_ids: Iterable[str], tenant_id: str | None) -> list[str]:
     return keys
 
 
-def store_alias(results: ResultStore, tenant_id: str, alias: str, task_id: str) -> None:
+def store_alias(results: MongoResults, tenant_id: str, alias: str, task_id: str) -> None:
     """Make `alias` lead to a task. If several tenants choose one alias, it leads to a task only within its tenant."""
     target = task_key(tenant_id, task_id)
     own_key, *shared_keys = receipt_keys([alias], tenant_id)
@@ -61,7 +61,7 @@ def store_alias(results: ResultStore, tenant_id: str, alias: str, task_id: str) 
         results.put(key, join_key(*tenants[:2]) if len(tenants) > 1 else target, ALIAS_TTL, run=target)
 
 
-def alias_owners(results: ResultStore, aliases: Collection[str]) -> dict[str, list[str]]:
+def alias_owners(results: MongoResults, aliases: Collection[str]) -> dict[str, list[str]]:
     """Return the tenant of each of these ids that has a receipt, or two of them if it has several."""
     values = results.values(list(map(receipt_key, aliases)), latest=True) if aliases else {}
     return {alias: _tenants_in(value.text) for alias in aliases if (value := values.get(receipt_key(alias)))}
@@ -86,7 +86,7 @@ def read_receipts(
     return found
 
 
-def followed(results: ResultStore, task_id: str, tenant_id: str | None) -> MergedInto | None:
+def followed(results: MongoResults, task_id: str, tenant_id: str | None) -> MergedInto | None:
     """Like `merged_into`, for one call."""
     return merged_into(results, [task_id], tenant_id).get(task_id)
 

@@ -35,7 +35,10 @@ if TYPE_CHECKING:
 
 
 class MongoResults:
-    """A `ResultStore` on MongoDB."""
+    """As in Celery, a task's id is enough to find its result. Every call may raise TransientError.
+
+    A `ResultStore` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
@@ -45,6 +48,11 @@ class MongoResults:
     def tasks(
         self, task_ids: Sequence[str], tenant_id: str | None = None, *, latest: bool = False
     ) -> Sequence[StoredEffect]:
+        """Return the state and result of the durable tasks with these ids, in one tenant or in all.
+
+        A match that has failed or was cancelled stands for its task. `latest` includes the writes that a new primary
+        has not yet confirmed on a majority, which may have been acknowledged.
+        """
         database = self._latest if latest else self._database
         query = tasks_filter(task_ids, tenant_id)
         with translated():
@@ -55,10 +63,12 @@ class MongoResults:
         return tasks + [match for match in matches if match.state == State.FAILED or match.outcome in NEVER_FINISHED]
 
     def forget(self, tenant_id: str, task_id: str) -> None:
+        """Replace the result of a task that has ended by ""."""
         with translated():
             self._database[EFFECTS].update_many(forget_filter(tenant_id, task_id), FORGET, hint=BY_ID)
 
     def values(self, keys: Sequence[str], *, latest: bool = False) -> Mapping[str, StoredValue]:
+        """Return the values that exist. For `latest`, see `tasks`."""
         database = self._latest if latest else self._database
         with translated():
             found = database[RESULTS].find({"_id": {"$in": list(keys)}}, batch_size=len(keys) + 1)
@@ -66,6 +76,7 @@ class MongoResults:
         return {one["_id"]: StoredValue(one["value"], stored_text(one, "run")) for one in readable}
 
     def answers(self, asked: Collection[tuple[str, str]]) -> Mapping[tuple[str, str], Answer]:
+        """Return the answer for each pair of a task's effect id and a signal's id."""
         is_asked = {"$in": ["$$this.v.reply_to", {"$literal": [signal_id for _effect_id, signal_id in asked]}]}
         fields: dict[str, Any] = dict.fromkeys(("state", "outcome", "done_at", "revoked", "undone_by"), True)
         fields |= dict.fromkeys(RECEIPT_FIELDS, True)
@@ -82,11 +93,13 @@ class MongoResults:
         return {one: Answer(replies.get(one, ""), one[0] not in may_reply, one[0] in failed) for one in asked}
 
     def put(self, key: str, text: str, keep: timedelta | None, run: str = "") -> None:
+        """Store a value, for ever if `keep` is None."""
         document = value_document(key, StoredValue(text, run), estimated_now(self._database), keep)
         with translated():
             self._database[RESULTS].replace_one({"_id": key}, document, upsert=True)
 
     def swap(self, key: str, expected: str, text: str, keep: timedelta) -> str:
+        """Store a value if it is missing or is the `expected` one, and return the value that is stored then."""
         document = value_document(key, StoredValue(text, ""), estimated_now(self._database), keep)
         fields: dict[str, Any] = {name: {"$literal": value} for name, value in document.items() if name != "_id"}
         is_expected = {"$eq": [{"$ifNull": ["$value", {"$literal": expected}]}, {"$literal": expected}]}
@@ -98,6 +111,7 @@ class MongoResults:
         return stored_text(stored or {}, "value")
 
     def delete(self, key: str) -> None:
+        """Remove a value if it exists."""
         with translated():
             self._database[RESULTS].delete_one({"_id": key})
 

@@ -30,12 +30,16 @@ _OPEN = {"kind": TASK, "state": {"$in": [state.value for state in (*UNFINISHED, 
 
 
 class MongoUnreached:
-    """An `UnreachedStore` on MongoDB."""
+    """The tasks that canvases will call later, in all tenants. Each method can be repeated after a TransientError.
+
+    An `UnreachedStore` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
 
     def holders(self) -> Sequence[StoredEffect]:
+        """Return the unfinished and failed calls of STORE_CALLS, which hold the later members of wide groups."""
         waiting = [state.value for state in (*UNFINISHED, State.FAILED) if state is not State.CLAIMED]
         found: dict[str, StoredEffect] = {}
         with translated():
@@ -46,6 +50,10 @@ class MongoUnreached:
         return list(found.values())
 
     def planned(self, task_ids: Collection[str], *, in_long_chains: bool = True) -> set[tuple[str, str]]:
+        """Return the ids that may follow an unfinished or failed task or chord, each with its tenant.
+
+        `in_long_chains` also searches the messages of long chains, which have no index. In doubt, an id is included.
+        """
         wanted = set(task_ids)
         found: set[tuple[str, str]] = set()
         sources = ((EFFECTS, _OPEN, "message"), (CHORDS, {"succeeded": {"$ne": True}}, "body"))
@@ -68,18 +76,21 @@ class MongoUnreached:
         return found
 
     def keep_revoked(self, keys: Sequence[str]) -> None:
+        """Store revocations that do not expire until a review ends them."""
         update = {"$set": {"at": self._next_review()}, "$currentDate": {"revoked_at": True}}
         writes = [UpdateOne({"_id": key + LASTING}, update, upsert=True) for key in keys]
         with translated():
             self._database[REVOCATIONS].bulk_write(writes)
 
     def due_revocations(self, limit: int) -> Sequence[str]:
+        """Return the keys of up to `limit` of those revocations that are due for a review."""
         due = {"at": {"$lte": int(estimated_now(self._database).timestamp())}}
         with translated():
             found = self._database[REVOCATIONS].find(due, ["_id"], limit=limit)
             return [str(one["_id"]).removesuffix(LASTING) for one in found]
 
     def review_revocations(self, kept: Sequence[str], ended: Sequence[str]) -> None:
+        """Postpone the next review of some due revocations, and let the others expire."""
         due = {"at": {"$lte": int(estimated_now(self._database).timestamp())}}  # Unless it was revoked again meanwhile.
         with translated():  # The roles of workers may not remove them. The TTL index does.
             for keys, at in ((kept, self._next_review()), (ended, EPOCH)):

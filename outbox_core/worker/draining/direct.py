@@ -26,15 +26,16 @@ if TYPE_CHECKING:
     from outbox_core.engine.dispatch.dispatcher import Dispatcher
     from outbox_core.engine.model.effect import NewEffect
     from outbox_core.engine.run.pool import Duties, Pool
-    from outbox_core.engine.store.protocols import EffectWriter
+    from outbox_core.engine.store.effects import MongoEffectStore
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store, Undrained
+    from outbox_core.store import Undrained
 
 
 class DirectLaunches:
     """Inserts a drain's effects. Those that start here need no claim, and no second read of their events."""
 
-    def __init__(self, store: Store, runtime: Runtime, pool: Pool, dispatcher: Dispatcher) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime, pool: Pool, dispatcher: Dispatcher) -> None:
         self._store = store
         self._runtime = runtime
         self._pool = pool
@@ -46,7 +47,7 @@ class DirectLaunches:
     def materialize(
         self,
         started_at: float,
-        writer: EffectWriter,
+        writer: MongoEffectStore,
         effects: Sequence[NewEffect],
         now: datetime,
         reads: Mapping[str, Undrained],

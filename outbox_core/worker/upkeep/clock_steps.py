@@ -16,8 +16,8 @@ from outbox_core.tasks.periodic.rewinding import rewinding
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 _log = logging.getLogger("outbox.repair")
 
@@ -37,7 +37,7 @@ class ClockSteps:
     correction of one that was killed.
     """
 
-    def __init__(self, store: Store, runtime: Runtime) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
         self._offset_s = -math.inf

@@ -11,8 +11,8 @@ from outbox_core.operations.tasks.sweeping import PAGE, sweep_tasks
 if TYPE_CHECKING:
     from outbox_core.engine.model.polled import Polled
     from outbox_core.engine.store.polling import Polling
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Store
 
 _STEP = "deadlines"
 _GAP = timedelta(milliseconds=200)
@@ -26,7 +26,7 @@ _SEARCH_COST = 20
 class Sweeper:
     """Sweeps when a poll has found tasks or, until the schema has the indexes that polls need, at intervals."""
 
-    def __init__(self, store: Store, runtime: Runtime, polling: Polling) -> None:
+    def __init__(self, store: MongoStore, runtime: Runtime, polling: Polling) -> None:
         self._store = store
         self._runtime = runtime
         self._polling = polling

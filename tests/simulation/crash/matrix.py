@@ -10,7 +10,7 @@ from datetime import timedelta
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Self
 
-from outbox_core.engine.limits.survey import Surveys
+from outbox_core.engine.limits.store.survey_mongo import MongoSurveys
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import OutboxError
 from tests.harness.company import steps_in_company
@@ -82,7 +82,7 @@ READS = frozenset(
         "limiters.read",
         "limiters.permitted",
         "limiters.controls_of",
-        *(f"surveys.{name}" for name in port_methods(Surveys)),
+        *(f"surveys.{name}" for name in port_methods(MongoSurveys)),
         "lines.wake_times",
         "lines.missing",
         *(f"limit_admin.{name}" for name in ("controlled", "overrides_below", "held_below", "indebted", "limiters")),

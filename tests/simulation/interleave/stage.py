@@ -30,10 +30,11 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import Claim, NewEffect
     from outbox_core.engine.model.outcomes import Settlement
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.events.model import Event
     from outbox_core.feature_runtime import Runtime
     from outbox_core.local.memory.clock import MemoryClock
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Bot, Run
     from tests.harness.base import Document
     from tests.simulation.interleave.scheduler import Actor, Scheduler
@@ -78,7 +79,7 @@ class SteppedStore(FaultyStore):
     is a step of its own, and the runs of a settle come before its rows.
     """
 
-    def __init__(self, store: Store, stage: Stage) -> None:
+    def __init__(self, store: MongoStore, stage: Stage) -> None:
         super().__init__(store)
         self._stage = stage
         self._scheduler = stage.scheduler
@@ -332,7 +333,7 @@ class Stage:
         self.harness = TwinHarness(limits, CountingEntropy(prefix))
         self.database = self.harness._twin.storage
         self.clocks: dict[str, ActorClock] = {}
-        self.stores: dict[str, Store] = {}
+        self.stores: dict[str, MongoStore] = {}
         self.hints = Messages()
         self.messages = self.hints.sent
         self.rules: tuple[Rule, ...] = ()

@@ -14,7 +14,8 @@ from outbox_core.events.model import Mark, Poison
 from outbox_core.events.store.model import JOURNAL_ITEMS, JournalEntry
 
 if TYPE_CHECKING:
-    from outbox_core.events.store.model import Cursor, DrainProgress
+    from outbox_core.events.store.log import MongoDrainProgress
+    from outbox_core.events.store.model import Cursor
     from tests.harness.base import Harness
 
 
@@ -25,7 +26,11 @@ def _entry(number: int, follows: str = "") -> JournalEntry:
 
 
 def _move(
-    progress: DrainProgress, read: Cursor, seq: int, entry: JournalEntry | None = None, poison: Poison | None = None
+    progress: MongoDrainProgress,
+    read: Cursor,
+    seq: int,
+    entry: JournalEntry | None = None,
+    poison: Poison | None = None,
 ) -> bool:
     return progress.commit(read, seq=seq, marks=read.marks, poison=poison or read.poison, entry=entry)
 

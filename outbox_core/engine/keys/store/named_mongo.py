@@ -47,6 +47,11 @@ class NamedCalls(EffectCollections):
     def without_keys(
         self, names: Collection[str], skipped_ids: Collection[str], spared_workers: Collection[str], before: int = 0
     ) -> Sequence[StoredEffect]:
+        """Return the first calls by name of the tasks in `names` that still lack their keys.
+
+        The calls in `skipped_ids` are omitted, and so are the calls that one of `spared_workers` has claimed. If
+        `before` is set, so are the calls from that position on.
+        """
         query = {**self._lacks_keys(spared_workers, before), "bot_id": {"$in": list(names)}}
         query["_id"] = {"$nin": list(skipped_ids)}
         # A claim can find a call that is not on a majority yet.
@@ -57,7 +62,12 @@ class NamedCalls(EffectCollections):
             return list(map(StoredEffect, first_batch(found, _BATCH).documents))
 
     def give_keys(self, calls: Sequence[tuple[StoredEffect, CallKeys]], spared_workers: Collection[str]) -> None:
-        """Give the calls their keys in order, so that no crash or concurrent worker lets one overtake another."""
+        """Store the keys of calls by name, in order, so that the calls wait for them. Their claims end.
+
+        A call is skipped if it already has its keys, or if one of `spared_workers` has claimed it.
+
+        Give the calls their keys in order, so that no crash or concurrent worker lets one overtake another.
+        """
         lacks_keys = self._lacks_keys(spared_workers)
         writes = [
             UpdateOne({"_id": call.effect_id, **lacks_keys}, keys_update(call, keys), hint=BY_ID)
@@ -68,7 +78,10 @@ class NamedCalls(EffectCollections):
                 self._effects.bulk_write(writes, ordered=True)
 
     def older_calls(self, key: str, position: int, names: Collection[str]) -> OlderCalls:
-        """Read the blocked calls last, so that a call is found even if another worker is giving it the key."""
+        """Look for calls before a position that wait for an ordering key, or are of `names` and lack their keys.
+
+        Read the blocked calls last, so that a call is found even if another worker is giving it the key.
+        """
         reads = {
             NAMED_POSITION: {**self._lacks_keys((), position), "bot_id": {"$in": list(names)}},
             "position": {**self._blocked(key), "position": {"$lt": position}},
@@ -83,6 +96,10 @@ class NamedCalls(EffectCollections):
         return OlderCalls(lack_keys=bool(found[NAMED_POSITION]), are_blocked=bool(found["position"]))
 
     def put_back(self, claim: Claim, effect_id: str, delay: timedelta = timedelta(0), *, frees_key: bool) -> bool:
+        """End the claim of a call that has not started, and its lasting permit. Returns False if it is revoked or lost.
+
+        With `frees_key`, the call waits for its ordering key again, at the same position, and no longer for the relay.
+        """
         edge = BLOCK if frees_key else PASS_OVER if delay else REROUTE
         # The call that goes ahead may need its lasting permit.
         fields: dict[str, Any] = {
@@ -95,7 +112,12 @@ class NamedCalls(EffectCollections):
         return self._update(query, [*edge_update(edge, TransitionValues(duration=delay)), {"$set": fields}])
 
     def place_relayed(self, key: str, holder_id: str, until: datetime) -> None:
-        """Move the relayed calls first and clear the marks last, so that the next claim continues after a crash."""
+        """Move an ordering key's relayed calls ahead of the later calls that have waited for the relay.
+
+        All calls that were made before `until` must have been relayed. Blocked calls up to then stop waiting for that.
+
+        Move the relayed calls first and clear the marks last, so that the next claim continues after a crash.
+        """
         is_late = {"$or": [{CALLED_AT: {"$type": "date"}}, {AWAITS_RELAY: {"$lte": until}}]}
         fields = ["position", CALLED_AT, AWAITS_RELAY]
         options: dict[str, Any] = {"sort": [("position", 1), ("_id", 1)], "hint": "ordered", "batch_size": 10_000}
@@ -118,6 +140,7 @@ class NamedCalls(EffectCollections):
             self._effects.bulk_write(writes, ordered=True)
 
     def overtaking_call(self, effect_id: str, key: str) -> str | None:
+        """Return the message of a later debounced call that started before a named or relayed one got the key."""
         of_key = {"_id": join_key(self._tenant, key), "tenant_id": self._tenant}
         found = self._find(UNIQUE_KEYS, of_key, ["receipts"], hint=BY_ID)
         in_order = (task_key(self._tenant, task_id) for one in found for _write_id, task_id in stored_receipts(one))

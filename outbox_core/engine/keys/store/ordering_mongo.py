@@ -70,6 +70,11 @@ class Ordering(EffectCollections):
     def unblock(
         self, effect_ids: Collection[str] = (), announce: Callable[[DueEffect], object] = lambda _: None
     ) -> Unblocked:
+        """Make the first blocked effect of each free ordering key pending, for up to COMMAND_ROWS changed keys.
+
+        With `effect_ids`, only their keys are checked, so that workers do not repeat each other's checks. `announce` is
+        called with each effect as soon as it is pending. Staged work is not unblocked, but listed in the result.
+        """
         try:
             return self._unblock(effect_ids, announce, check_all=False)
         except TransientError as error:
@@ -198,6 +203,11 @@ class Ordering(EffectCollections):
         *,
         backfill: bool = False,
     ) -> Sequence[Effect]:
+        """Return these subscriptions' first ordered launches whose delay is over, decoded as if they were claimed.
+
+        A blocked launch is included if another of the launches holds its key, or if the key is in `keys`. `backfill`
+        selects the launches of backfills instead of the live ones.
+        """
         rank = BACKFILL_RANK if backfill else {"$ne": BACKFILL_RANK}
 
         def read(query: Mapping[str, Any], index: str) -> list[dict[str, Any]]:
@@ -221,11 +231,16 @@ class Ordering(EffectCollections):
         return [effect for effect in found if effect.owner == self._tenant]
 
     def join_claim(self, transaction: Transaction, claim: Claim, effect_ids: Sequence[str]) -> None:
+        """Add unfinished launches to a claim, ending any other claim on them. The transaction must also settle them."""
         if effect_ids:
             update = edge_update(JOIN_CLAIM, TransitionValues(claim_id=claim.claim_id, worker=claim.worker))
             self._update_all(edge_filter(JOIN_CLAIM, self._tenant, effect_ids), update, transaction)
 
     def leave_key(self, transaction: Transaction, claim: Claim, effect_id: str, key: str) -> None:
+        """Remove a claimed effect from its ordering key, and give the key to the next effect. Raises ClaimLostError.
+
+        The effect must belong to a backfill, and the transaction must also settle it.
+        """
         fields = ("ordering_key", "position", "dead_blocks", "key_held", "key_changed")
         query = {"_id": effect_id, "tenant_id": self._tenant, "claim_id": claim.claim_id}
         if not self._update(query, {"$unset": dict.fromkeys(fields, "")}, transaction):
@@ -283,12 +298,14 @@ class Ordering(EffectCollections):
             return _advance(self._database, counts, least, None)
 
     def key_holder(self, key: str) -> StoredEffect | None:
+        """Return the id and state of the effect that holds an ordering key."""
         query = {"tenant_id": self._tenant, "ordering_key": key, "key_held": True}
         with translated():
             holder = self._effects.with_options(codec_options=TOLERANT).find_one(query, ["state"], hint="key_held")
         return None if holder is None else StoredEffect(holder)
 
     def has_earlier(self, key: str, sub_id: str, seq: int) -> bool:
+        """Return whether a subscription's launch for an event before `seq` holds an ordering key, or waits for it."""
         earlier = {"tenant_id": self._tenant, "ordering_key": key, "sub_id": sub_id, "position": {"$lt": seq}}
         # In this order, a launch that takes the key between the reads is found by the first.
         reads: dict[str, dict[str, Any]] = {"ordered": {"state": State.BLOCKED.value}, "key_held": {"key_held": True}}

@@ -89,6 +89,11 @@ class StagedCalls(UniqueWrites):
     def merge_staged(
         self, keys: Collection[StagedKey], transaction: Transaction, *, wakes: bool = False
     ) -> MergedCalls:
+        """Merge the first staged calls of these unique keys into their tasks, or turn them into tasks, in order.
+
+        A staged call is a unique call that a transaction has stored without merging it. With `wakes`, change streams
+        announce the new tasks. Raises ContentionError as `enqueue` does.
+        """
         found, is_complete = self._read_staged(keys, transaction)
         by_key: dict[StagedKey, list[Document]] = defaultdict(list)
         for document in found:

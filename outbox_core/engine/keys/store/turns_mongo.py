@@ -32,6 +32,8 @@ class Turns(UniqueKeys):
     """The method of `EffectStore` that gives a unique key to one call at a time."""
 
     def take_key(self, transaction: Transaction, effect: Effect, claim_id: str, key: str) -> Turn:
+        """Give a unique key to a claimed call, or make the call wait for it. Raises ClaimLostError."""
+
         def write(*stages: Document) -> None:
             fenced = edge_filter(BLOCK, self._tenant, [effect.effect_id], claim_id)
             if not self._update(fenced, list(stages), transaction):

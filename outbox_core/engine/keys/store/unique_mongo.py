@@ -155,6 +155,7 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         ]
 
     def revocations_of(self, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
+        """Return the stored revocations that may apply to these calls, in the form that `NewTask.is_revoked` needs."""
         of_loops = {task_key(task.tenant_id, task.task_id): keys for task in tasks if (keys := loop_keys(task))}
         wanted = [key for task in tasks for key in task.revocation_keys()]
         wanted += dict.fromkeys(key for keys in of_loops.values() for key in keys)
@@ -174,7 +175,12 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         return {one["_id"] for one in self._find_in(transaction, EFFECTS, query, ["_id"])} if ids else set()
 
     def merge_at_once(self, call: NewTask) -> Enqueued | None:
-        """Merge a call with one update. Transactions on one key abort each other, whereas updates only take turns."""
+        """Merge a unique call into its key's waiting task without a transaction.
+
+        Returns None if that is not possible, for example because the key has no task, or its task has been claimed.
+
+        Merge a call with one update. Transactions on one key abort each other, whereas updates only take turns.
+        """
         unique = unique_of(call)
         key = StagedKey(self._tenant, unique.key)
         for _ in range(_AT_ONCE_TRIES):
@@ -216,12 +222,17 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         return list(task.get("merged_ids", ()))
 
     def unique_task(self, key: str) -> str | None:
+        """Return the id of an unfinished task that has a unique key and was not revoked, or None."""
         query = {"tenant_id": self._tenant, "unique_key": {"$in": [key], "$gt": ""}, "revoked": {"$ne": True}}
         query["state"] = {"$in": [state.value for state in UNFINISHED]}
         tasks = self._find(EFFECTS, query, ["event_id", AWAITS_KEY], latest=True)
         return min(((AWAITS_KEY in task, task["event_id"]) for task in tasks), default=(False, None))[1]
 
     def newer_call(self, task_id: str, key: str) -> str | None:
+        """Return the message of the newest task that supersedes `task_id` under a debounce key, or None.
+
+        A later task counts only if it has run or soon will, and was not revoked or cancelled.
+        """
         newest_first = dict.fromkeys(pair[1] for pair in reversed(stored_receipts(self._key(key, "receipts"))))
         ids = [task_key(self._tenant, one) for one in takewhile(lambda one: one != task_id, newest_first)]
         if not ids:

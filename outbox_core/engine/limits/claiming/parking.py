@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.limits.choice import Candidate
     from outbox_core.engine.limits.claiming.reading import Reading
-    from outbox_core.engine.limits.lines import Line, LineStore, Row
+    from outbox_core.engine.limits.lines import Line, Row
+    from outbox_core.engine.limits.store.lines_mongo import MongoLines
 
 LONG_WAIT_S = 2.0
 """Calls that wait longer are parked, so that the polls in between do not find them."""
@@ -39,7 +40,7 @@ _BULK_GAP = timedelta(seconds=1)
 class Parking:
     """The changes to lines at the end of one claim. Its methods may raise TransientError."""
 
-    def __init__(self, store: LineStore, reading: Reading) -> None:
+    def __init__(self, store: MongoLines, reading: Reading) -> None:
         self._store = store
         self._reading = reading
         self._queue = reading.source.queue

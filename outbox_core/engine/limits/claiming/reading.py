@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.limits.claiming.rules import Rules
     from outbox_core.engine.limits.lines import Line, Row
-    from outbox_core.engine.limits.survey import Source, Survey, SurveyRequest, Surveys
+    from outbox_core.engine.limits.store.survey_mongo import MongoSurveys
+    from outbox_core.engine.limits.survey import Source, Survey, SurveyRequest
 
 
 def claim_order(row: Row) -> tuple[int, datetime]:
@@ -39,7 +40,7 @@ class Reading:
 
     def __init__(
         self,
-        surveys: Surveys,
+        surveys: MongoSurveys,
         source: Source,
         rules: Rules,
         request: SurveyRequest,

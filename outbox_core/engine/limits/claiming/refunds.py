@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.hints import Hints
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.runtime import EngineRuntime
+    from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.handles import EngineStore
-    from outbox_core.engine.store.protocols import EffectWriter
 
 _PAGES = (20, 200, 200, 200, 200, 200)
 """The sizes of the pages of waiting calls that are read after one has expired, while most of each page has too."""
@@ -42,7 +42,9 @@ def note_freed(runtime: EngineRuntime, effect: Effect) -> None:
     runtime.hints.permit_freed(effect.tenant_id, str(effect.queue))
 
 
-def announce_finished(effects: EffectWriter, hints: Hints, tenant_id: str, permits: Collection[LastingPermit]) -> None:
+def announce_finished(
+    effects: MongoEffectStore, hints: Hints, tenant_id: str, permits: Collection[LastingPermit]
+) -> None:
     """Wake the calls that wait for the lasting permits of finished calls. A failure only delays them."""
     divided = {permit for permit in permits if limit_of(permit.limiter) != permit.limiter}
     if divided:

@@ -35,7 +35,10 @@ if TYPE_CHECKING:
 
 
 class MongoLimiters:
-    """A `LimiterStore` on MongoDB."""
+    """The reads and writes of limiters, and of their overrides and holds. Calls may raise TransientError.
+
+    A `LimiterStore` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
@@ -44,11 +47,13 @@ class MongoLimiters:
         self._effects = latest["trigger_effects"]
 
     def read(self, key: str) -> Limiter:
+        """Return a limiter with the server time. One that is not stored is empty."""
         with translated():
             found = next(self._limiters.aggregate([{"$match": {"_id": key}}, {"$set": {"now": NOW}}]), None)
         return Limiter.of(found or {}, found["now"] if found else server_now(self._database))
 
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
+        """Return the effects that have the limiter's permits, including writes that are not on a majority yet."""
         ids = [permit.effect_id for permit in limiter.permits]
         query = {"_id": {"$in": ids}, "tenant_id": {"$in": list({split_key(key)[0] for key in ids})}}
         with translated():
@@ -56,10 +61,15 @@ class MongoLimiters:
         return list(with_undo_states(self._effects, rows).values())
 
     def grant(self, requests: Mapping[str, PermitRequest]) -> Mapping[str, Limiter]:
+        """Grant as much of each limiter's request as `Limiter.allows`, atomically. Returns the new states."""
         found = upserted(self._limiters, {key: codec.granting(request) for key, request in requests.items()})
         return {stored["_id"]: Limiter.of(stored, stored["granted_at"]) for stored in found}
 
     def set_waiting(self, queues: Mapping[str, WaitingQueue], tickets: Mapping[str, Ticket] | None = None) -> None:
+        """Set how long a queue waits for its turn in some limiters, and add or replace a ticket in others.
+
+        A queue that has never been served comes first.
+        """
         updates = [UpdateOne({"_id": key}, codec.waiting_update(one)) for key, one in queues.items()]
         updates += [UpdateOne({"_id": key}, codec.ticket_update(one)) for key, one in (tickets or {}).items()]
         self._write(updates)
@@ -92,6 +102,10 @@ class MongoLimiters:
         return max(held_until - found["now"], timedelta(0)) if held_until else timedelta(0)
 
     def give_back(self, unused: Sequence[Unused]) -> None:
+        """Remove unused permits, refund their costs, and wake their lines. It must not be repeated after an error.
+
+        What the rate had covered by a limiter's last grant is not refunded, because that grant may have relied on it.
+        """
         updates = []
         for one in unused:
             if one.effect_ids:
@@ -102,13 +116,19 @@ class MongoLimiters:
         self._write([*updates, *self._waking(one.key for one in unused)])
 
     def add_cost(self, key: str, difference: float) -> None:
+        """Add to what a limiter owes now, or subtract from it and wake its lines. Each call counts."""
         update = UpdateOne({"_id": key, **codec.HAS_GRANTED}, codec.adding_cost(difference))
         self._write([update, *self._waking([key] if difference < 0 else [])])
 
     def delete_idle(self) -> int:
+        """Delete the documents of tenants and keys that have no permit, debt, hold, override or call.
+
+        It checks one page of them, and returns the page's size.
+        """
         return delete_idle(self._limiters, self._effects)
 
     def exempt(self, queue: str, effect_ids: Collection[str], to: str, default_queue: str = "") -> None:
+        """Move those of the effects that are still pending in a limit's stored queue to one that needs no permits."""
         query = {
             "_id": {"$in": list(effect_ids)},
             "tenant_id": {"$in": list({split_key(effect_id)[0] for effect_id in effect_ids})},
@@ -120,16 +140,19 @@ class MongoLimiters:
             self._effects.update_many(query, update, hint=BY_ID)
 
     def controls(self) -> Controls:
+        """Return the overrides and unfinished holds of whole limits, and those that `mark_divided` has not marked."""
         with translated():
             return codec.decode_controls(self._limiters.aggregate(codec.control_stages(estimated_now(self._database))))
 
     def controls_of(self, keys: Collection[str]) -> Controls:
+        """Return the overrides and holds that apply to these limiters. A hold may have ended."""
         ids = [*keys, *codec.control_ids(keys)]
         with translated():
             found = self._limiters.find({"_id": {"$in": ids}}, ["held_until", "held_by", "override"])
             return codec.decode_controls(found.batch_size(len(ids) + 1))
 
     def mark_divided(self, keys: Collection[str]) -> None:
+        """Take the controls that release 0.6.0 has stored for these tenants' limiters out of `controls`."""
         marks = [
             UpdateMany({"_id": {"$in": [key, codec.OPERATED + key]}}, [{"$set": codec.divided_mark(key)}])
             for key in keys
@@ -137,6 +160,7 @@ class MongoLimiters:
         self._write([*self._waking(keys), *marks])
 
     def operated(self, key: str, transaction: Transaction) -> tuple[Override | None, Hold | None]:
+        """Return the override and the hold that operators have given a limiter."""
         with translated():
             found = self._limiters.find_one({"_id": codec.OPERATED + key}, session=session_of(transaction))
         return codec.decode_override(found or {}), codec.decode_hold(found or {})
@@ -149,6 +173,10 @@ class MongoLimiters:
         transaction: Transaction,
         key_text: str | None = None,
     ) -> None:
+        """Replace the override and the hold that operators have given a limiter. This does not lock the limiter.
+
+        `key_text` is the plain key, which is kept only as long as there is an override.
+        """
         update = codec.operating(key, override, hold, key_text)
         with translated():
             self._limiters.update_one(
@@ -156,6 +184,7 @@ class MongoLimiters:
             )
 
     def release(self, keys: Collection[str]) -> None:
+        """End the holds of these limiters, whoever made them, and wake their lines."""
         ids = [*keys, *(codec.OPERATED + key for key in keys)]
         idle_at = {"$cond": [f"${codec.IDLE_AT}", NOW, "$$REMOVE"]}
         released = {"held_until": "$$REMOVE", "held_by": "$$REMOVE", codec.IDLE_AT: idle_at}

@@ -74,7 +74,10 @@ def waking(prefix: str, now: datetime) -> UpdateMany:
 
 
 class MongoLines:
-    """A `LineStore` on MongoDB."""
+    """The writes of lines, and of the calls in them. `queue` is never a parked one. Calls may raise TransientError.
+
+    A `LineStore` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
@@ -83,12 +86,14 @@ class MongoLines:
         self._effects = latest[EFFECTS]
 
     def change(self, queue: str, rules: str, changes: Sequence[LineChange], opened: Mapping[str, datetime]) -> None:
+        """Apply changes, and announce calls in the `opened` lines, which wake at the given times or earlier."""
         writes = [_changing(queue, rules, change) for change in changes]
         writes += [_opening(queue, rules, key, wake_at) for key, wake_at in opened.items()]
         with translated():
             self._lines.bulk_write(writes)
 
     def park(self, queue: str, calls: Mapping[str, Sequence[Row]], read_at: datetime, default_queue: str = "") -> None:
+        """Move calls to the lines of these limiters, unless they have changed or CLAIM_ARRIVAL has elapsed."""
         rows = [row for line in calls.values() for row in line]
         tenants = {"$in": list({row["tenant_id"] for row in rows})}
         locked = set(locked_ids(self._effects, tenants, rows))
@@ -108,6 +113,7 @@ class MongoLines:
             self._effects.bulk_write(writes)
 
     def unpark(self, queue: str, limiter_key: str = "", tenant_ids: Collection[str] | None = None) -> int:
+        """Move a page of parked calls back to their queue, optionally of one line or some tenants. Return the count."""
         tenants = _ANY_TENANT if tenant_ids is None else {"$in": list(tenant_ids)}
         parked = str(StoredQueue.parse(queue).parked)
         query: dict[str, Any] = {"queue": parked, "tenant_id": tenants, "state": State.PENDING.value}
@@ -124,12 +130,14 @@ class MongoLines:
             return self._effects.update_many({**query, "_id": {"$in": ids}}, update, hint=BY_ID).modified_count
 
     def wake(self, prefixes: Collection[str]) -> None:
+        """Make the lines due whose ids begin with any of these. A limiter's key selects the lines of all queues."""
         now = estimated_now(self._database)
         with translated():
             if prefixes:
                 self._lines.bulk_write([waking(prefix, now) for prefix in prefixes])
 
     def wake_oldest(self, queue: str) -> None:
+        """Make a few lines due: those that were written longest ago, and at least RECHECKED_AFTER ago."""
         now = estimated_now(self._database)
         query = {"of_queue": queue, "written_at": {"$lt": now - RECHECKED_AFTER}}
         with translated():
@@ -139,10 +147,12 @@ class MongoLines:
                 self._lines.update_many({"_id": {"$in": ids}, "of_queue": queue}, update, hint=BY_ID)
 
     def wake_times(self) -> Mapping[str, datetime]:
+        """Return when the first line of each stored queue is due."""
         with translated():
             return decode_wake_times(list(self._lines.aggregate(FIRST_LINES)))
 
     def missing(self, queue: str, after: str) -> tuple[Sequence[str], str]:
+        """Check a page of a queue's parked calls. Return the limiters that lack a line, and where to continue or ""."""
         query = {"queue": str(StoredQueue.parse(queue).parked), **IS_PARKED, LINE: {"$exists": True, "$gt": after}}
         size = _CHECKED_LINES
         with translated():

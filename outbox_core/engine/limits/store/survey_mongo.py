@@ -66,7 +66,12 @@ _WAITING_FIELDS = {
 
 
 class MongoSurveys:
-    """`Surveys` on MongoDB."""
+    """The reads of a claim under limits. Each is usually one command, and may raise TransientError.
+
+    Waiting effects are returned with the fields that a choice needs, and include writes that are not on a majority yet.
+
+    `Surveys` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
@@ -75,6 +80,7 @@ class MongoSurveys:
         self._effects = latest[EFFECTS]
 
     def survey(self, source: Source, request: SurveyRequest) -> Survey:
+        """Read a sample of due effects, some limiters, and some lines with their first calls."""
         tenants = _ANY_TENANT if request.tenant_ids is None else {"$in": list(request.tenant_ids)}
         pipeline: Stages = [
             {"$match": {"queue": one_queue(*source), "state": State.PENDING.value, "tenant_id": tenants, **DUE}},
@@ -138,6 +144,7 @@ class MongoSurveys:
         return [row for row in rows if row["_id"] not in locked]
 
     def limiters(self, source: Source, keys: Collection[str]) -> Survey:
+        """Read some limiters, and their lines without any calls."""
         ids = [*_limiter_ids(keys), *(line_id(key, source.queue) for key in keys)]
         pipeline = [*_with_permitted(source, ids, _ANY_TENANT), _ONE_DOCUMENT, {"$set": {"now": NOW}}]
         with translated():
@@ -156,10 +163,12 @@ class MongoSurveys:
         )
 
     def due_tenants(self, source: Source, now: datetime) -> Sequence[str]:
+        """Return the tenants that have due pending effects."""
         waiting = Polling(self._effects.database).due_tenants(source.queue, now, source.default_queue)
         return [one.tenant_id for one in waiting]
 
     def with_live_work(self, source: Source, tenant_ids: Collection[str]) -> frozenset[str]:
+        """Return those of the tenants that have a due effect that is not part of a backfill."""
         due = _due(source, estimated_now(self._database))
         query = {**due, "tenant_id": {"$in": list(tenant_ids)}, "rank": {"$lt": BACKFILL_RANK}}
         with translated():
@@ -169,6 +178,7 @@ class MongoSurveys:
     def waiting(
         self, source: Source, tenant_ids: Sequence[str], limit: int, now: datetime, skipped_ids: Collection[str] = ()
     ) -> Sequence[Row]:
+        """Return up to `limit` due pending effects of each tenant in claim order, except the locked and skipped."""
         query = {**_due(source, now), "_id": {"$nin": list(skipped_ids)}}
         rows = self._first_of_each(query, limit, tenant_ids) if len(tenant_ids) > 1 else None
         if rows is not None and not any(locked_ids(self._effects, {"$in": list(tenant_ids)}, rows)):
@@ -184,14 +194,20 @@ class MongoSurveys:
             return [row for one in found for row in _own_rows(one)]
 
     def of_tenants(self, source: Source, tenant_ids: Collection[str], limit: int, now: datetime) -> Sequence[Row]:
+        """Return up to `limit` due pending effects of these tenants together, to park them."""
         return self._find({**_due(source, now), "tenant_id": {"$in": list(tenant_ids)}}, "queued", limit)
 
     def of_keys(self, source: Source, keys: Collection[str], limit: int, now: datetime) -> Sequence[Row]:
+        """Return up to `limit` due pending calls that have any of these entries in LIMIT_KEYS, to park them."""
         return self._find({**_due(source, now), LIMIT_KEYS: {"$in": list(keys)}}, "keyed", limit)
 
     def of_later_keys(
         self, source: Source, tenant_id: str | None, limit_key: str, after: str, limit: int, now: datetime
     ) -> Sequence[Row]:
+        """Return up to `limit` of a tenant's due pending calls whose digests under a limit follow `after`, in order.
+
+        Until the index `key_turns` is built, it finds calls only if `tenant_id` is None, which means all tenants.
+        """
         later = {"$gt": join_key(limit_key, after), "$lt": join_key(limit_key, "~")}
         query = {**_due(source, now), LIMIT_KEYS: {"$exists": True, "$elemMatch": later}}
         if tenant_id is None:
@@ -201,6 +217,7 @@ class MongoSurveys:
     def of_newest_keys(
         self, source: Source, tenant_id: str, limit_key: str, count: int, limit: int, now: datetime
     ) -> Sequence[Row]:
+        """Return up to `limit` of the first due pending calls with the keys of a tenant's last `count` calls."""
         due = {**_due(source, now), "tenant_id": tenant_id}
         with translated():
             last = self._effects.find(due, [CHARGES], hint="queued", sort=LAST_FIRST, limit=count, batch_size=count)

@@ -26,6 +26,11 @@ class Pausing(EffectCollections):
     """The methods of `EffectStore` for pauses."""
 
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
+        """Pause these subscriptions' effects among the first `limit` that are due. Return the count.
+
+        Claiming a paused subscription's effects batch by batch would delay the effects behind them. Claimed effects are
+        not changed, because their workers handle them.
+        """
         query = {"tenant_id": self._tenant, "state": State.PENDING.value, **DUE}
         fields = ["sub_id", "unique_key"]
         due = self._find(EFFECTS, query, fields, hint="live", sort=OLDEST_DUE, limit=limit, batch_size=limit + 1)
@@ -35,6 +40,11 @@ class Pausing(EffectCollections):
         return self._move(states.PAUSE_DUE, ids, TransitionValues())
 
     def resume(self, sub_id: str, limit: int, but: Collection[Scope] = (), default_queue: str = "") -> int:
+        """Make up to `limit` paused effects of a subscription pending, oldest due first. Return the count.
+
+        An effect remains paused if one of the pauses in `but` applies to it; `default_queue` is needed to decide that.
+        The others keep their due order. 0 means that none remain, even with concurrent callers.
+        """
         query: dict[str, Any] = {"tenant_id": self._tenant, "sub_id": sub_id, "state": State.PAUSED.value}
         if but:
             query["$nor"] = [_selected_by(scope, default_queue) for scope in but]

@@ -36,6 +36,10 @@ class Chords(EffectCollections):
     """The methods of `EffectStore` for chords."""
 
     def chord_checks(self, chords: Collection[tuple[str, str]]) -> Mapping[tuple[str, str], ChordCheck]:
+        """Return the state of each chord, given as a tenant id and a chord id. Expired chords are omitted.
+
+        While a chord still waits, the check reads only one of its members.
+        """
         pipeline: list[dict[str, Any]] = [
             {"$match": {"_id": {"$in": [chord_key(*one) for one in chords]}, "tenant_id": self._tenants}},
             {"$project": dict.fromkeys(("tenant_id", "chord_id", "succeeded", "failed", "round", "ended_round"), 1)},
@@ -55,6 +59,7 @@ class Chords(EffectCollections):
         }
 
     def write_chords(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> None:
+        """Apply the writes to chords that these calls carry, if any."""
         carrying = [task for task in tasks if task.chord_write]
         for task in carrying:
             self._require_own(task)
@@ -67,9 +72,11 @@ class Chords(EffectCollections):
                     chords.bulk_write(writes[start : start + size], session=session_of(transaction))
 
     def end_checks(self, effect_ids: Collection[str]) -> None:
+        """Mark stored calls of the chord check as done, unless claimed, because the caller has made the checks."""
         self._move(CHECKED, effect_ids, TransitionValues(outcome=DELIVERED))
 
     def chord_head(self, chord_id: str) -> ChordHead | None:
+        """Read a chord without its members, or return None if it has expired."""
         query = {"_id": {"$in": [chord_key(self._tenant, chord_id)]}, "tenant_id": self._tenant, "chord_id": chord_id}
         fields = ["succeeded", "failed", "round", "outer", "related", "place"]
         for own in self._find(CHORDS, query, fields, hint=BY_ID, latest=True):
@@ -105,6 +112,7 @@ class Chords(EffectCollections):
         return parts
 
     def chord(self, chord_id: str) -> Chord | None:
+        """Read a chord and the outcomes of its members from a majority, or return None if it has expired."""
         query = {"tenant_id": self._tenant, "chord_id": chord_id}
         return decode_chord(chord_id, self._find(CHORDS, query, hint="by_chord", batch_size=_MEMBERS_BATCH))
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_queues import StoredQueue
-    from outbox_core.engine.store.protocols import EffectWriter
+    from outbox_core.engine.store.effects import MongoEffectStore
 
 UNDO = "outbox.undo"
 
@@ -71,7 +71,7 @@ def _passes_key(task: StoredEffect) -> bool:
 class Undoing:
     """Starts undos in one transaction. The caller stores the calls that it returns in that transaction."""
 
-    effects: EffectWriter
+    effects: MongoEffectStore
     entropy: Entropy
     transaction: Transaction
 

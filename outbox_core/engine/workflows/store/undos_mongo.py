@@ -24,6 +24,7 @@ class UndoWrites(StepWrites, UniqueKeys):
     """The methods of `EffectStore` for undos."""
 
     def record_undos(self, claim: Claim, undos: Mapping[int, Undo], *, has_undo: bool) -> None:
+        """Write undos of the claim's only task by position, and whether it has any now. Raises as `record_step`."""
         fields = {f"undos.{position}": undo.document() for position, undo in undos.items()}
         update = {"$set": {**fields, "has_undo": True}} if has_undo else {"$set": fields, "$unset": {"has_undo": ""}}
         self._write_in_run(claim, update)
@@ -37,6 +38,11 @@ class UndoWrites(StepWrites, UniqueKeys):
         *,
         only_keeps: bool = False,
     ) -> None:
+        """Keep a task that has ended from running again, and free its ordering key.
+
+        `undo_id` is the call that undoes it, and `parts` are the reports to its chords, which that call will make.
+        If that call `only_keeps` the task's permit and keys, the task may run again later.
+        """
         reports = [{name: getattr(part, name) for name in _REPORTED} for part in parts]
         fields = {
             "kept_by" if only_keeps else "undone_by": {"$literal": undo_id},

@@ -12,8 +12,8 @@ from outbox_core.errors import TransientError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.handles import EngineTenant
-    from outbox_core.engine.store.protocols import EffectWriter
 
 _log = logging.getLogger("outbox.slice")
 
@@ -23,7 +23,7 @@ def report_unread_signals(store: EngineTenant, task_ids: Sequence[str]) -> None:
     log_unread(store.effects, [task_key(store.tenant_id, task_id) for task_id in task_ids])
 
 
-def log_unread(effects: EffectWriter, effect_ids: Sequence[str]) -> None:
+def log_unread(effects: MongoEffectStore, effect_ids: Sequence[str]) -> None:
     """Log the unread signals of ended tasks, which may belong to several tenants. A TransientError is ignored."""
     with suppress(TransientError):
         for effect_id, names in effects.unread_signals(effect_ids).items():

@@ -55,7 +55,10 @@ def naming(tenant_id: str) -> str:
 
 
 class MongoTenantData:
-    """One tenant's `TenantData` on MongoDB."""
+    """Counts and deletes everything that one tenant has. Every call can be repeated, and may raise TransientError.
+
+    One tenant's `TenantData` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
@@ -85,6 +88,7 @@ class MongoTenantData:
         }
 
     def unfinished(self) -> int:
+        """Count the unfinished effects, and the failed ones with undos. Of the own tasks, only undos count."""
         undo = {"bot_id": UNDO}
         unfinished = [{"bot_id": {"$not": {"$regex": OWN_TASKS.pattern}}}, undo]
         counted = {**dict.fromkeys(UNFINISHED, unfinished), State.FAILED: [{"has_undo": True}, undo]}
@@ -96,20 +100,24 @@ class MongoTenantData:
             )
 
     def has_open_chord(self) -> bool:
+        """Return whether a chord waits for a member."""
         with translated():
             query = {"tenant_id": self._tenant, "waiting": True}
             return self._database[CHORDS].find_one(query, ["_id"], hint="waiting") is not None
 
     def counts(self) -> dict[str, int]:
+        """Return the number of documents to delete in each collection."""
         with translated(), pymongo.timeout(SCAN_S):
             return {name: self._database[name].count_documents(query) for name, query in self._filters.items()}
 
     def require_privilege(self) -> None:
+        """Raise AccessDeniedError unless the user may delete from every collection. Changes nothing."""
         with translated():
             for name in self._filters:
                 self._database[name].delete_many({"_id": {"$in": []}})
 
     def effects(self) -> Iterator[Sequence[StoredEffect]]:
+        """Yield the effects in pages, without their arguments and results."""
         keys = prefix_range(f"{self._tenant}|")["_id"]
         while True:
             query = {"_id": keys, "tenant_id": self._tenant}
@@ -121,10 +129,12 @@ class MongoTenantData:
             keys = {"$gt": page[-1]["_id"], "$lt": keys["$lt"]}
 
     def delete_sources(self) -> Iterator[int]:
+        """Delete what new work comes from, such as schedules and events, and yield the size of each page."""
         for name in _SOURCES:
             yield from self._delete(name)
 
     def delete_records(self) -> Iterator[int]:
+        """Delete the other documents, except counters and unfinished work, and yield the size of each page."""
         for name in self._filters:
             if name not in (*_SOURCES, *_COUNTERS):
                 yield from self._delete(name)
@@ -157,6 +167,7 @@ class MongoTenantData:
         self._database[REVOCATIONS].delete_many(revocations_filter(revoked))
 
     def delete_mentions(self) -> None:
+        """Remove the tenant from the documents that all tenants share."""
         own = {"$regex": of_tenant(self._tenant)}
         forget_failures(self._database, own)
         entries = {"permits": {"effect_id": own}, "tickets": {"holder": own}, "places": {"tenant": self._tenant}}
@@ -166,6 +177,7 @@ class MongoTenantData:
             self._database["limiters"].update_many({"last_tenant": self._tenant}, {"$unset": {"last_tenant": ""}})
 
     def delete_counters(self, transaction: Transaction) -> None:
+        """Delete the sequence numbers together with whatever has used one meanwhile, so that they can begin again."""
         with translated():
             for name in (
                 *_COUNTERS,

@@ -47,7 +47,10 @@ _EVENT_ID = re.compile(r'"event_id": ?"([^"]+)", ?"seq"')
 
 
 class MongoEventData:
-    """One tenant's `EventData` on MongoDB."""
+    """Every call can be repeated, and may raise TransientError.
+
+    One tenant's `EventData` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._tenant = tenant_id
@@ -55,12 +58,16 @@ class MongoEventData:
         self._effects = self._database[EFFECTS]
 
     def require_privilege(self) -> None:
+        """Raise AccessDeniedError unless the user may erase events. Changes nothing."""
         with translated():
             self._database["board_events"].update_many(self._with_ids([]), {"$set": {"erased": True}})
             self._database["ordering_keys"].delete_many(self._with_ids([]))
 
     def add_batch(self, sources: Collection[str], batch: str) -> None:
-        """Until the index is built, a batch of other batches' calls reads all of the tenant's events."""
+        """Record that a batch has had the data of these events, and of the events of these earlier batches.
+
+        Until the index is built, a batch of other batches' calls reads all of the tenant's events.
+        """
         log = self._database["board_events"]
         earlier = sorted(filter(is_batch_source, sources))
         event_keys = set(sources).difference(earlier)
@@ -78,6 +85,7 @@ class MongoEventData:
             log.update_many(of_batches, update, hint="by_event_id")
 
     def erase_outcomes(self, event_ids: Collection[str], transaction: Transaction) -> None:
+        """Discard the failed effects of these events, and remove the errors and results of all that have ended."""
         session = transaction.session
         own = self._of_events(event_ids)
         with translated():
@@ -106,6 +114,7 @@ class MongoEventData:
         runs.update_many(own, [{"$set": fields}], hint=BY_ID, session=session)
 
     def erase_keys(self, effect_ids: Collection[str]) -> bool:
+        """Remove the ordering keys of erased effects. Returns False if one still has to pass its key on."""
         keyed = {**self._with_ids(effect_ids), "erased": True, "ordering_key": {"$gt": ""}}
         passed_on = {**keyed, "key_changed": {"$ne": True}}
         with translated():
@@ -116,6 +125,10 @@ class MongoEventData:
             return self._effects.find_one(keyed, ["_id"], hint=BY_ID) is None
 
     def erase_chunks(self, event_ids: Collection[str], work: Sequence[StoredEffect]) -> bool:
+        """Delete the chunks that were written during this work and that nothing lists, such as those of merged calls.
+
+        Returns False if one is too new to be told from the chunk of a call that is about to be stored.
+        """
         times = [at for effect in work for at in (effect.created_at, effect.updated_at) if at]
         if not times:
             return True
@@ -140,6 +153,7 @@ class MongoEventData:
         return is_complete
 
     def erase(self, events: Sequence[Event], transaction: Transaction) -> None:
+        """Remove the events' data and subjects, and the copies of the subjects in their effects. A card's id stays."""
         session = transaction.session
         log = self._database["board_events"]
         every = {"tenant_id": self._tenant, "event_id": {"$in": [event.event_id for event in events]}}

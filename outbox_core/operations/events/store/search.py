@@ -70,13 +70,19 @@ WITHOUT_CONTENT = dict.fromkeys(
 
 
 class MongoEventSearch:
-    """An `EventSearch` on MongoDB."""
+    """Every call may raise TransientError. Effects are read without their arguments and results.
+
+    An `EventSearch` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
 
     def scan(self, terms: EventFilter, after: LogPosition | None, size: int, limit: int) -> Scanned:
-        """No index has several terms. So each term's index is tried, and the one that gets furthest counts."""
+        """Examine about `size` events for each term, and return up to `limit` matches.
+
+        No index has several terms. So each term's index is tried, and the one that gets furthest counts.
+        """
         values = {"subject": terms.subject, "tenant_id": terms.tenant_id, "type": terms.type}
         given = {name: value for name, value in values.items() if value is not None}
         reads = []
@@ -140,6 +146,7 @@ class MongoEventSearch:
         return Scanned(matches, looked, None)
 
     def at(self, positions: Sequence[LogPosition]) -> Mapping[LogPosition, FoundEvent]:
+        """Return the events at these positions, unless they have been pruned."""
         wanted = {(one.tenant_id, one.seq): one for one in positions if is_id(one.tenant_id)}
         if not wanted:
             return {}
@@ -161,6 +168,7 @@ class MongoEventSearch:
     def staged(
         self, tenant_id: str | None, after: StagedPosition | None, limit: int
     ) -> Mapping[StagedPosition, StagedEvent]:
+        """Return up to `limit` staged events, newest first."""
         query: dict[str, Any] = {
             "tenant_id": tenant_id or {"$gt": ""},
             "ordering_key": EVENTS_KEY.name,
@@ -179,10 +187,14 @@ class MongoEventSearch:
         }
 
     def logged(self, event_keys: Collection[str]) -> set[str]:
+        """Return those of the keys whose events are in the log."""
         return {event["_id"] for event in self._by_ids(_EVENTS, event_keys, ["_id"])}
 
     def types(self, since: datetime, limit: int) -> Sequence[str]:
-        """Each read skips to the next type. On shards, a `$group` would read every event."""
+        """Return up to `limit` types that have an event from that time on.
+
+        Each read skips to the next type. On shards, a `$group` would read every event.
+        """
         types: list[str] = []
         while len(types) < limit:
             query = {"type": {"$gt": types[-1] if types else ""}, "recorded_at": {"$gte": since}}
@@ -193,6 +205,7 @@ class MongoEventSearch:
         return types
 
     def declared_types(self) -> set[str]:
+        """Return the types that any enabled subscription names."""
         subscriptions = self._database["trigger_subscriptions"]
         enabled = {"enabled": {"$ne": False}}
         with translated():
@@ -203,6 +216,7 @@ class MongoEventSearch:
         return {name for name in names if isinstance(name, str)}
 
     def drains(self, events: Sequence[Event]) -> Mapping[str, DrainHistory]:
+        """Return the history of each of these events' tenants."""
         histories = {event.tenant_id: DrainHistory() for event in events}
         # The cursors come first, because entries move from there to the journal.
         cursors = self._by_ids("trigger_cursors", histories, ["seq", "paused_at", "journal"])
@@ -217,21 +231,26 @@ class MongoEventSearch:
         return histories
 
     def effects(self, event_keys: Collection[str]) -> Sequence[StoredEffect]:
+        """Return the launches, projections and dead events of these events."""
         return self._effects(of_events(event_keys), BY_ID)
 
     def runs(self, event_keys: Collection[str]) -> Mapping[str, LaunchRun]:
+        """Return the run records of these events' launches, by effect id."""
         runs = {}
         for run in self._find(RUNS, of_events(event_keys), ["bot_id", "result.task_id"], hint=BY_ID):
             runs[run["_id"]] = LaunchRun(stored_text(run, "bot_id"), called_task_id(run))
         return runs
 
     def tasks(self, effect_ids: Collection[str]) -> Sequence[StoredEffect]:
+        """Return the tasks with these ids."""
         return list(map(StoredEffect, self._by_ids(EFFECTS, effect_ids, WITHOUT_CONTENT)))
 
     def subscribed_tasks(self, tenant_id: str | None, event_ids: Collection[str]) -> Sequence[StoredEffect]:
+        """Return the tasks that have one of these events as their argument."""
         return self._effects(_subscribed_to(tenant_id, event_ids), "by_event")
 
     def called_tasks(self, sources: Collection[str]) -> Sequence[StoredEffect]:
+        """Return the tasks of any tenant with one of these values as their SOURCE; see `engine/model/causes.py`."""
         return self._effects(_called_for(sources), "by_event") if sources else []
 
     def with_open_tasks(self, tenant_id: str, event_keys: Collection[str]) -> set[str]:
@@ -253,6 +272,7 @@ class MongoEventSearch:
             return {str(group["_id"]) for group in self._database[EFFECTS].aggregate(pipeline, hint="by_event")}
 
     def descendants(self, tenant_id: str, root_ids: Collection[str]) -> Sequence[StoredEffect]:
+        """Return the tasks of the workflows that begin with these tasks or chords."""
         if not root_ids:
             return []
         related = {"tenant_id": tenant_id, "related": {"$in": list(map(root_key, root_ids)), "$exists": True}}
@@ -265,23 +285,28 @@ class MongoEventSearch:
         return [*tasks, *self.tasks([task_key(tenant_id, task_id) for task_id in member_ids])]
 
     def members(self, tenant_id: str, chord_ids: Sequence[str]) -> Sequence[str]:
+        """Return the task ids of these chords' members."""
         query = {"tenant_id": tenant_id, "chord_id": {"$in": list(chord_ids)}}
         return stored_ids([part.get("task_id") for part in self._find(CHORDS, query, ["task_id"], hint="by_chord")])
 
     def batches(self, event_keys: Collection[str]) -> set[str]:
+        """Return the SOURCE of each batch that has made a call, or published an event, with these events' data."""
         events = self._by_ids(_EVENTS, event_keys, ["batches"])
         return {batch for event in events for batch in stored_ids(event.get("batches"))}
 
     def published_by(self, keys: Collection[str]) -> set[str]:
+        """Return the keys of the events, unless erased, that these tasks, batches or events' work have published."""
         found = self._unerased({f"trace.{PUBLISHER}": {"$in": list(keys), "$exists": True}}, "by_publisher")
         # A cause begins with the key of its event. Unlike the publisher's row, it lasts as long as the event.
         causes = [{_CAUSE: prefix_range(join_key(key, ""))["_id"]} for key in keys if key.count("|") == 1]
         return found | self._unerased({"$or": causes}, "by_cause") if causes else found
 
     def called_for_others(self, tenant_id: str) -> set[str]:
+        """Return the keys of other tenants' tasks, unless erased, that a tenant's events have led to."""
         return self._of_others(tenant_id, EFFECTS, _SOURCE, "by_event")
 
     def published_for_others(self, tenant_id: str) -> set[str]:
+        """Return the keys of other tenants' events, unless erased, that a tenant's tasks and bots have published."""
         by_tasks = self._of_others(tenant_id, _EVENTS, f"trace.{PUBLISHER}", "by_publisher")
         return by_tasks | self._of_others(tenant_id, _EVENTS, _CAUSE, "by_cause")
 
@@ -292,6 +317,7 @@ class MongoEventSearch:
             return set(ids_of(self._find(collection, query, ["_id"], hint=index)))
 
     def chord_bodies(self, tenant_id: str | None) -> Iterator[ChordBody]:
+        """Yield the body of each stored chord. This scan reports its progress."""
         keys = prefix_range(join_key(tenant_id, ""))["_id"] if tenant_id else {"$gt": ""}
         fields = ["tenant_id", "chord_id", "body", "succeeded", "related"]
         while page := self._find(CHORDS, {"_id": keys}, fields, hint=BY_ID, sort=BY_ID, limit=_CHORDS_PER_READ):
@@ -300,12 +326,14 @@ class MongoEventSearch:
             keys = {**keys, "$gt": page[-1]["_id"]}
 
     def has_unlisted_chunks(self, tenant_id: str | None) -> bool:
+        """Return whether a large value may have outlasted its task. It is true if there are too many to check."""
         query = prefix_range(join_key(tenant_id, "")) if tenant_id else {}
         chunk_ids = ids_of(self._find(CHUNKS, query, ["_id"], hint=BY_ID, limit=_MAX_CHUNKS))
         with translated():
             return len(chunk_ids) == _MAX_CHUNKS or bool(unlisted_chunks(self._database, chunk_ids))
 
     def with_data(self, sources: Collection[str]) -> set[str]:
+        """Return the keys of these events, and of these batches' events, unless they are erased or deleted."""
         found = self._unerased({"_id": {"$in": list(sources)}}, BY_ID) if sources else set()
         if batches := list(filter(is_batch_source, sources)):
             with UnlessIndexIsPending():

@@ -224,12 +224,16 @@ def bots_in_use(database: Database[dict[str, Any]]) -> list[str]:
 
 
 class MongoRestore:
-    """The RestoreWriter, which makes a restored backup safe to run. No worker may run. Each write can be repeated."""
+    """The database writes of a restore. Every call may raise TransientError.
+
+    The RestoreWriter, which makes a restored backup safe to run. No worker may run. Each write can be repeated.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
 
     def tenants(self) -> list[str]:
+        """Return every tenant with stored work or numbers, even if its counters are missing."""
         names = {"trigger_effects", *(name for (counter, _), users in _COUNTERS.items() for name in (counter, *users))}
         with translated(), pymongo.timeout(_SCAN_S):
             groups = (
@@ -238,6 +242,7 @@ class MongoRestore:
             return sorted({one["_id"] for one in groups if is_id(one["_id"])})
 
     def lift_counters(self, tenant_id: str) -> int:
+        """Raise each counter to the highest number in use, and return how many were lower."""
         lifted = 0
         with translated():
             for (counter, field), users in _COUNTERS.items():
@@ -255,7 +260,10 @@ class MongoRestore:
         return sequence_or_zero((self._database[collection].find_one(query, sort=[(field, -1)]) or {}).get(field))
 
     def quarantine(self, tenant_id: str, request: OperatorRequest) -> int:
-        """Dead letters are replayed by time, so each gets its own, in the order of its key."""
+        """Audit the restore, dead-letter and count the unfinished effects, except revoked tasks without undos.
+
+        Dead letters are replayed by time, so each gets its own, in the order of its key.
+        """
         effects = self._database["trigger_effects"]
         now = server_now(self._database)
         update = edge_update(QUARANTINE, TransitionValues(error=_RESTORED_ERROR, error_class=RESTORED))

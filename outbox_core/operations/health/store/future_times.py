@@ -42,12 +42,21 @@ _KINDS_BY_INDEX = {"tasks": TASK, "bots": {"$in": [LAUNCH, PROJECTION]}}
 
 
 class MongoFutureTimes:
-    """The `FutureTimes` of MongoDB."""
+    """Finds and corrects the times that were stored before the clock went back. Calls may raise TransientError.
+
+    `now` is a server time that the caller has just read. Every write can be repeated.
+
+    The `FutureTimes` of MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
 
     def latest(self, kind: Timed, now: datetime) -> datetime | None:
+        """Return when a record of this kind was last written, or None unless that is in the future.
+
+        The read is bounded.
+        """
         future = _future(now)
         match kind:
             case Timed.LIMITS:
@@ -68,6 +77,7 @@ class MongoFutureTimes:
                 assert_never(kind)
 
     def latest_hold(self, now: datetime) -> datetime | None:
+        """Like `latest`, for the holds with which tasks or operators have suspended limits, and which are in force."""
         return self._latest(LIMITERS, "held_at", {"held_until": {"$gt": now}, "held_at": _future(now)})
 
     def _latest_change(self, states: Sequence[str], now: datetime) -> datetime | None:
@@ -84,6 +94,12 @@ class MongoFutureTimes:
         return stored_time(found or {}, field)
 
     def correct(self, kind: Timed, now: datetime, changed_since: datetime | None = None) -> int:
+        """Move the future times of this kind of record to the present, and return how many have changed.
+
+        It never ends a lease, a hold or a delay early, and never lets a rate be exceeded. A call that has changed since
+        the clock went back, for example by getting its ordering key, is found only with `changed_since`, which reads
+        many more calls.
+        """
         future = _future(now)
         match kind:
             case Timed.LIMITS:
@@ -125,6 +141,10 @@ class MongoFutureTimes:
         return self._set(LIMITERS, {"granted_at": future}, fields)
 
     def wake_lines(self, now: datetime) -> int:
+        """Make all lines of parked calls due, and return how many have changed.
+
+        A line's time cannot be told from a long wait for its key, so call this only if the clock has gone back.
+        """
         is_ahead = [{"wake_at": {"$gt": now}}, {"parked_at": _future(now)}]
         fields = {
             "wake_at": {"$min": ["$wake_at", now]},
@@ -182,6 +202,7 @@ class MongoFutureTimes:
             return self._database[collection].update_many(query, [{"$set": fields}], hint=hint).modified_count
 
     def sample_schedules(self) -> Sequence[Document]:
+        """Return some schedules of each kind. They include the last ones by id, which a correction reaches last."""
         first = self._find(SCHEDULES, {}, sort=BY_ID)
         if len(first) < _SAMPLE:
             return first

@@ -40,7 +40,10 @@ _NOT_ALLOWED = WriteRefusal(
 
 
 class MongoWriteProbe:
-    """The `WriteProbe` of MongoDB."""
+    """Tries a write without changing any data.
+
+    The `WriteProbe` of MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], limits: Limits, clock: Clock) -> None:
         self._database = database
@@ -50,6 +53,10 @@ class MongoWriteProbe:
         self._probed_at = -math.inf
 
     def refusal(self) -> WriteRefusal | None:
+        """Return why a write fails now, if it does. That can take several seconds, so the answer is kept briefly.
+
+        Raises TransientError if MongoDB does not answer reads either.
+        """
         if self._clock.monotonic() - self._probed_at >= _ANSWER_KEPT_S:
             with translated():
                 self._refusal = self._probe()

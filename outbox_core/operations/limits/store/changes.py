@@ -52,7 +52,13 @@ _STARTS_FIELDS = ["minute", "starts", "earlier_starts"]
 
 
 class MongoLimitAdmin:
-    """A `LimitAdmin` on MongoDB."""
+    """Its methods may raise TransientError.
+
+    The limiters below a limiter are those of a whole limit's tenants and keys, or those of one tenant's keys. Reads of
+    their overrides and holds leave out what `LimiterStore.controls` still returns.
+
+    A `LimitAdmin` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
@@ -61,6 +67,7 @@ class MongoLimitAdmin:
         self._effects = latest[EFFECTS]
 
     def controlled(self, now: datetime) -> Sequence[str]:
+        """Return a limiter of each limit that has an override or a hold for some tenant or key."""
         keys = []
         for in_force in (_HAS_OVERRIDE, {"held_until": {"$gt": now}}):
             after = ""
@@ -70,6 +77,7 @@ class MongoLimitAdmin:
         return keys
 
     def overrides_below(self, key: str, after: str, limit: int) -> Mapping[str, Override | None]:
+        """Return a page of the overrides below a limiter, in the order of their keys. A damaged one is None."""
         query: Document = {"limit": limit_of(key), **_HAS_OVERRIDE, "_id": {"$gt": OPERATED + after}}
         if limit_of(key) != key:
             query["$and"] = [_ids_below(OPERATED + key)]
@@ -77,16 +85,19 @@ class MongoLimitAdmin:
         return {_limiter_key(document): decode_override(document) for document in found}
 
     def held_below(self, key: str, now: datetime, limit: int) -> Sequence[str]:
+        """Return the held limiters below a limiter. One appears twice if both a task and an operator hold it."""
         query: Document = {"limit": limit_of(key), "held_until": {"$gt": now}}
         if limit_of(key) != key:
             query["$or"] = [_ids_below(key), _ids_below(OPERATED + key)]
         return list(map(_limiter_key, self._read(query, ["_id"], limit)))
 
     def indebted(self, key: str, after: str, limit: int) -> Sequence[str]:
+        """Return a page of the limiters that have stored a debt, among a limiter and those below it, in order."""
         query = {"_id": {"$gt": after}, "debt": {"$gt": 0}, "$or": [{"_id": key}, _limiters_below(key)]}
         return list(map(_limiter_key, self._read(query, ["_id"], limit, sort=BY_ID)))
 
     def forgive(self, keys: Collection[str]) -> None:
+        """Remove what these limiters owe beyond their bursts, and wake their lines."""
         now = estimated_now(self._database)
         forgiven = {"debt": "$$REMOVE", IDLE_AT: {"$cond": [f"${IDLE_AT}", NOW, "$$REMOVE"]}}
         writes = [UpdateMany({"_id": {"$in": list(keys)}}, [{"$set": forgiven}])]
@@ -95,25 +106,31 @@ class MongoLimitAdmin:
             self._limiters.bulk_write(writes)
 
     def limiters(self, keys: Collection[str], now: datetime) -> Mapping[str, Limiter]:
+        """Return these limiters. One that is not stored is empty."""
         found = self._by_id(keys, None)
         return {key: Limiter.of(found.get(key, {}), now) for key in keys}
 
     def with_permits(self, key: str, limit: int) -> Sequence[str]:
+        """Return up to `limit` of the limiters below a limiter that list any permit."""
         query = {**_limiters_below(key), "permits.0": {"$exists": True}}
         return list(map(_limiter_key, self._read(query, ["_id"], limit)))
 
     def in_progress(self, keys: Collection[str], now: datetime) -> Counter[str]:
+        """Count the permits of these limiters that have not ended."""
         return in_progress(self._database, keys, now)
 
     def key_texts(self, keys: Collection[str]) -> Mapping[str, str]:
+        """Return the plain keys that are stored with the overrides of these limiters."""
         found = self._by_id([OPERATED + key for key in keys], ["key"])
         return {key: document["key"] for key, document in found.items() if isinstance(document.get("key"), str)}
 
     def starts(self, keys: Collection[str], since: datetime) -> Mapping[str, int]:
+        """Return the starts of these limiters from `since`, which is the beginning of the previous minute."""
         found = self._by_id(keys, _STARTS_FIELDS)
         return {key: starts_since(found.get(key, {}), since) for key in keys}
 
     def starts_below(self, key: str, since: datetime, limit: int) -> Sequence[int]:
+        """Return the starts from `since` of up to `limit` limiters below a limiter."""
         query = {"granted_at": {"$gte": since}, **_limiters_below(key)}
         found = self._read(query, _STARTS_FIELDS, limit, hint="limiter_ttl")
         return [starts_since(document, since) for document in found]
@@ -127,10 +144,12 @@ class MongoLimitAdmin:
             return list(self._limiters.find(query, fields, limit=limit, batch_size=limit + 1, **options))
 
     def queues(self) -> Sequence[str]:
+        """Return the named stored queues that have pending or running calls."""
         live = {"queue": {"$gt": ""}, "state": {"$in": LIVE_STATES}}
         return distinct_values(self._database, "queue", live, "queued")
 
     def sample(self, queues: Collection[str], tenant_id: str, now: datetime) -> CallSample:
+        """Read a bounded number of the calls of these stored queues, of one tenant or, for "", of all."""
         calls: dict[object, SampledCall] = {}
         is_complete = True
         for queue in queues:
@@ -171,6 +190,8 @@ class MongoLimitAdmin:
             return list(cursor.hint("due").sort([("not_before", order)]))
 
     def use(self, queue: str, tenant_id: str, limit_key: str, now: datetime, limit: int) -> QueueUse:
+        """Count up to `limit` calls of a stored queue with this tenant and this entry in LIMIT_KEYS. "" matches all."""
+
         def count(query: Document, index: str) -> int:
             return self._effects.count_documents(query, limit=limit, hint=index)
 
@@ -179,6 +200,8 @@ class MongoLimitAdmin:
         return QueueUse(queue, running, waiting)
 
     def charges(self, queues: Collection[str], tenant_id: str, limit_key: str) -> Charges:
+        """Return the charges of one pending or running call that `use` selects, or () if there is none."""
+
         def find(query: Document, index: str) -> Document | None:
             return self._effects.find_one(query, [CHARGES], hint=index)
 

@@ -43,7 +43,12 @@ _FIELDS = dict.fromkeys(("tenant_id", "queue", "rank", "not_before", CHARGES, LI
 
 
 class MongoLimitedCalls:
-    """The `LimitedCalls` of MongoDB."""
+    """Bounded reads of the calls that wait for limits. A returned call has only its place and its charges.
+
+    The calls of the `paused` tenants are left out. Every method may raise TransientError.
+
+    The `LimitedCalls` of MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
@@ -51,6 +56,7 @@ class MongoLimitedCalls:
         self._lines = database.get_collection(LIMITERS, codec_options=TOLERANT)
 
     def parked_queues(self) -> list[str]:
+        """Return the stored queues that have parked calls."""
         return [queue for queue in self.intended_waits() if StoredQueue.parse(queue).is_parked]
 
     def intended_waits(self) -> list[str]:
@@ -59,6 +65,7 @@ class MongoLimitedCalls:
         return list(filter(_is_intended_wait, distinct_values(self._database, "queue", query, "queued")))
 
     def needing_workers(self, queues: Iterable[str], for_s: float = 0) -> list[str]:
+        """Return these stored queues, except the parked ones in which no line has been due for `for_s` seconds."""
         until = estimated_now(self._database) - timedelta(seconds=for_s)
         return [queue for queue in queues if not _is_intended_wait(queue) or self.startable(queue, until, 1)]
 
@@ -75,6 +82,10 @@ class MongoLimitedCalls:
         return [DueLine(call, call.not_before or until) for call in self.due_calls(queue, until, limit, paused)]
 
     def due_lines(self, queue: str, until: datetime, limit: int, paused: Collection[str] = ()) -> list[DueLine]:
+        """Return the lines of a parked queue that have calls and are due by `until`, oldest first.
+
+        A queue without any line, as release 0.6.0 can leave one, counts as one due line, because it needs a sweep.
+        """
         of_queue = {"of_queue": str(StoredQueue.parse(queue).unparked)}
         tenants = {"$gt": "", "$nin": list(paused)}
         first = [
@@ -98,17 +109,23 @@ class MongoLimitedCalls:
             return [DueLine(StoredEffect(line["first"][0]), line["wake_at"]) for line in found]
 
     def has_outdated_line(self, queue: str, rules: str) -> bool:
+        """Return whether the time of a parked queue's line was computed under other limits than these `rules`."""
         query = {"of_queue": str(StoredQueue.parse(queue).unparked), "rules": {"$ne": rules}}
         with translated():
             return self._lines.find_one(query, ["_id"], sort=[("rules", 1)]) is not None
 
     def due_calls(self, queue: str, until: datetime, limit: int, paused: Collection[str] = ()) -> list[StoredEffect]:
+        """Return the calls of a stored queue that are due by `until`, oldest first."""
         query = {**_due(until), "queue": queue, "tenant_id": {"$gt": "", "$nin": list(paused)}}
         return self._find(query, "due", limit, [("not_before", 1)])
 
     def competing(
         self, call: StoredEffect, quota: Quota, now: datetime, limit: int, default_queue: str
     ) -> list[StoredEffect]:
+        """Return the first due calls of a call's task that wait for the same limiter, in claim order.
+
+        Unless the limit is per key, they are those of the call's tenant, because tenants take turns.
+        """
         digest = quota.digest_in(call.charges)
         queue = str(call.queue.unparked.named(default_queue))
         query = {**_due(now), "queue": one_queue(queue, default_queue, with_parked=quota.is_divided)}

@@ -90,7 +90,10 @@ _INDEXES = [(state, index) for state, index in STATE_INDEX.items() if state is n
 
 
 class MongoMetricsStore:
-    """Implements `MetricsStore`."""
+    """The metrics of the database that holds the effects.
+
+    Implements `MetricsStore`.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
@@ -267,7 +270,12 @@ class MongoMetricsStore:
         return due
 
     def demand(self, now: datetime) -> list[QueueDemand]:
-        """Implement `DeploymentMetrics.demand`."""
+        """Count the busy processes and the due effects of each stored queue and tenant. Running work comes first.
+
+        Running calls are also grouped by their charges. Parked calls are left out.
+
+        Implement `DeploymentMetrics.demand`.
+        """
         is_due = {"$lte": ["$not_before", now]}
         share = {"$divide": [1, {"$max": ["$batch_size", 1]}]}
         claimed = {"running": {"$sum": {"$cond": [is_due, 0, share]}}, "due": {"$sum": {"$cond": [is_due, 1, 0]}}}
@@ -296,7 +304,10 @@ class MongoMetricsStore:
         return demands
 
     def has_due_schedule(self, now: datetime) -> bool:
-        """Return whether a schedule of tasks or of events is due. Those of paused tenants do not count."""
+        """Return whether a schedule of tasks or of events is due. Those of paused tenants do not count.
+
+        Return whether a schedule of tasks or of events is due. Those of paused tenants do not count.
+        """
         due = {"$gte": FIRST_DATE, "$lte": now}
         schedules = self._of(SCHEDULES)
         with translated():

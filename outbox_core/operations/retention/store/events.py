@@ -38,31 +38,40 @@ _TOMBSTONE_AGE = timedelta(days=1)
 
 
 class MongoRetention:
-    """A `RetentionStore` on MongoDB."""
+    """The retention of all tenants' tasks and events. Every call can be repeated, and may raise TransientError.
+
+    A `RetentionStore` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
 
     @property
     def runs(self) -> MongoRunRecords:
+        """The run records of subscribed tasks and webhooks."""
         return MongoRunRecords(self._database)
 
     def to_review(self, now: datetime, limit: int, built_in: str = "") -> Sequence[StoredEffect]:
+        """Return the done tasks whose retention may have ended, without their data. `built_in` selects one name."""
         return tasks_to_review(self._database, now, limit, built_in)
 
     def remove_erased_progress(self) -> None:
+        """Remove the progress of the tasks that release 0.7.0 has erased."""
         remove_erased_progress(self._database)
 
     def chords_to_review(self, now: datetime, limit: int) -> Mapping[str, Sequence[str]]:
+        """Return the ids of the ended chords that hold tags and whose tasks may have expired, by tenant."""
         return chords_to_review(self._database, now, limit)
 
     def event_tenants(self, after: str, limit: int) -> Sequence[str]:
+        """Return a page of the tenants that may have drained events, in ascending order."""
         cursors = self._database.get_collection("trigger_cursors", codec_options=TOLERANT)
         with translated():
             found = cursors.find({"_id": {"$gt": after}}, ["_id"]).sort("_id").limit(limit)
             return [cursor["_id"] for cursor in found if is_id(cursor["_id"])]
 
     def prune_events(self, tenant_id: str, keep: timedelta, limit: int) -> bool:
+        """Delete up to `limit` of a tenant's old events that nothing needs. Returns whether more may remain."""
         return EventRetention(self._database, keep, limit).prune(tenant_id)
 
 

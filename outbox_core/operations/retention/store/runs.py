@@ -36,13 +36,17 @@ _DETAILS = ("args", "claims", "claim_id", "claimed_by", "started_at", "result_dr
 
 
 class MongoRunRecords:
-    """`RunRecords` on MongoDB."""
+    """All tenants' run records. Every call can be repeated, and may raise TransientError.
+
+    `RunRecords` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
         self._runs = self._database[RUNS]
 
     def to_review(self, retentions: Mapping[str, timedelta], now: datetime, limit: int) -> Sequence[StoredRun]:
+        """Return records that are older than the retention of their name, unless their review has been postponed."""
         names_by_retention = defaultdict(list)
         for name, keep in retentions.items():
             names_by_retention[keep].append(name)
@@ -62,6 +66,7 @@ class MongoRunRecords:
         return []
 
     def expire_launches(self, runs: Sequence[StoredRun]) -> None:
+        """Expire the launches that have called their tasks. Their run records keep them from running again."""
         query = {
             **_with_ids([run for run in runs if run.has_succeeded]),
             "state": State.DONE.value,
@@ -73,6 +78,7 @@ class MongoRunRecords:
             self._database[EFFECTS].update_many(query, [{"$set": {"expires_at": NOW}}], hint=BY_ID)
 
     def postpone(self, times: Mapping[StoredRun, datetime]) -> int:
+        """Set each record's next review, and return how many changed. That of a task keeps little more than its ids."""
         fields = {name: {"$cond": ["$result.task_id", "$$REMOVE", f"${name}"]} for name in _DETAILS}
         review_at = own_entry({run.launch_id: at for run, at in times.items()})
         update = [{"$set": {**fields, "review_at": review_at}}]
@@ -80,6 +86,7 @@ class MongoRunRecords:
             return self._runs.update_many(_with_ids(times), update, hint=BY_ID).modified_count
 
     def mark_in_events(self, runs: Sequence[StoredRun]) -> None:
+        """Record the successes in their events, where `finished_runs` also finds them."""
         names_by_event = defaultdict(set)
         for run in runs:
             if run.has_succeeded:
@@ -94,6 +101,7 @@ class MongoRunRecords:
                 self._database["board_events"].bulk_write(writes, ordered=False)
 
     def expire(self, runs: Sequence[StoredRun]) -> int:
+        """Expire the records, delete the receipts of their merged calls, and return how many records changed."""
         merged = [run for run in runs if run.task_id != call_id_of(run.launch_id)]
         receipts = [receipt_key(call_id_of(run.launch_id)) for run in merged]
         not_run_since = {**_with_ids(runs), "finished_at": {"$lte": max(run.finished_at for run in runs)}}

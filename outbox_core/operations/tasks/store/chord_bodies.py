@@ -49,6 +49,7 @@ class ChordBodies(NeededTasks):
     """The method of `TaskData` for the retention of chords' bodies."""
 
     def review_chords(self, chord_ids: Sequence[str], now: datetime) -> None:
+        """Remove the bodies of those ended chords that have no kept task. Postpone the review of the others."""
         wanted = self._in_states([*UNFINISHED, State.FAILED])
         with translated():
             # This is read first. If a retried member succeeds meanwhile, it is found among the kept tasks.

@@ -59,6 +59,7 @@ class ErasingTasks(NeededTasks):
     """The methods of `TaskData` for erasure."""
 
     def erase(self, rows: Sequence[StoredEffect], transaction: Transaction) -> Sequence[StoredEffect]:
+        """Erase those that have ended, with the copies of their data. Returns them as they were."""
         session = transaction.session
         query = {**self._with_ids(rows), "state": {"$in": [DONE, State.FAILED.value]}}
         with translated():
@@ -80,6 +81,7 @@ class ErasingTasks(NeededTasks):
         return ended
 
     def erase_output(self, rows: Sequence[StoredEffect]) -> None:
+        """Remove these tasks' output, also from the streams that they share. `erase` includes this."""
         tasks = [row for row in rows if row.tenant_id == self._tenant]
         if not tasks:
             return
@@ -160,6 +162,7 @@ class ErasingTasks(NeededTasks):
             chunks.delete_many(query, session=session)
 
     def give_places(self, places: Mapping[str, Place]) -> None:
+        """Store the place of each of these effects that has none, so that its workflow leads to it."""
         ids_by_place = defaultdict(list)
         for effect_id, place in places.items():
             ids_by_place[place].append(effect_id)
@@ -169,6 +172,7 @@ class ErasingTasks(NeededTasks):
                 self._effects.update_many(query, {"$set": place.fields()}, hint=BY_ID)
 
     def erase_own_tasks(self) -> None:
+        """Erase the copies of signals, errors and calls in the outbox's own finished tasks. No result changes."""
         with UnlessIndexIsPending():
             for with_message in WITH_MESSAGE:
                 self._erase_own_tasks(with_message, "built_in")
@@ -195,5 +199,6 @@ class ErasingTasks(NeededTasks):
             self._effects.update_one({**query, "_id": task["_id"]}, update, hint=BY_ID)
 
     def forget_failures(self, effect_ids: Sequence[str]) -> None:
+        """Remove these tasks from the recent failures that operators see."""
         own_ids = [effect_id for effect_id in effect_ids if split_key(effect_id)[0] == self._tenant]
         forget_failures(self._database, {"$in": own_ids})

@@ -96,9 +96,11 @@ class ExpiringTasks(TaskCollections):
     """The methods of `TaskData` for retention."""
 
     def review_again(self, rows: Sequence[StoredEffect], at: datetime) -> None:
+        """Postpone the check of whether the retention of these done tasks has ended."""
         self._update_reviewed(rows, {"review_at": at})
 
     def keep_undone(self, undos: Sequence[StoredEffect], now: datetime) -> None:
+        """Begin the retention again for the done tasks of these calls of `outbox.undo`, and for their calls' chords."""
         task_keys = [task_key(self._tenant, undo.place.parent) for undo in undos if undo.place]
         ended_long_ago = {"state": DONE, "done_at": {"$lt": now - UNDONE_RENEWAL}}
         query = {"_id": {"$in": task_keys}, "tenant_id": self._tenant, **ended_long_ago}
@@ -112,6 +114,7 @@ class ExpiringTasks(TaskCollections):
             self._effects.update_many(query, {"$set": {"done_at": now}}, hint=BY_ID)
 
     def expire(self, rows: Sequence[StoredEffect]) -> None:
+        """Leave done tasks to the TTL index. Those whose calls could be stored again keep their ids for the week."""
         if batches := [row for row in rows if row.name == STORE_CALLS]:
             with translated():
                 self._delete_held_calls(self._with_ids(batches), BY_ID)

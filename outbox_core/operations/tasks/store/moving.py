@@ -25,9 +25,13 @@ if TYPE_CHECKING:
 
 
 class MongoTenantTasks(ErasingTasks, ExpiringTasks, ChordBodies):
-    """One tenant's `TaskData` on MongoDB."""
+    """`rows` are tasks as they were read earlier. Every call can be repeated, and may raise TransientError.
+
+    One tenant's `TaskData` on MongoDB.
+    """
 
     def move(self, rows: Sequence[StoredEffect], queue: str, transaction: Transaction) -> int:
+        """Move those that are neither claimed nor done, and return their number. They keep their limits."""
         by_queue = defaultdict(list)
         for row in rows:
             by_queue[str(row.queue.unparked), row.is_match].append(row)

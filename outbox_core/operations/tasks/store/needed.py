@@ -34,6 +34,7 @@ class NeededTasks(TaskCollections):
     """The methods of `TaskData` that only read."""
 
     def needed(self, rows: Sequence[StoredEffect], states: Collection[State]) -> set[str]:
+        """Return the ids of those whose canvas, caller, undo or debounced predecessor has a task in these states."""
         wanted = self._in_states(states)
         with translated():
             open_chords = self._open_chords(rows, wanted)
@@ -66,6 +67,7 @@ class NeededTasks(TaskCollections):
         return {effect_id for effect_id, undo_key in undo_keys.items() if undo_key in found}
 
     def not_erasable(self, rows: Sequence[StoredEffect]) -> set[str]:
+        """Return the ids of the tasks whose data, or a copy of it, an unfinished or failed workflow still needs."""
         return self._not_erasable(rows, set()) | self._with_undo_in(rows, [State.FAILED])
 
     def _not_erasable(self, rows: Sequence[StoredEffect], seen: set[str]) -> set[str]:

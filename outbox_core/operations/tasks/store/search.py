@@ -61,7 +61,10 @@ _T = TypeVar("_T")
 
 
 class MongoSearch:
-    """A `Search` on MongoDB."""
+    """Every call may raise TransientError. Except for tasks, a call reads about one index key per tenant.
+
+    A `Search` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], parameters: KnownParameters) -> None:
         self._parameters = parameters
@@ -69,22 +72,30 @@ class MongoSearch:
         self._matches = MongoMatches(database)
 
     def subscribed_tasks(self) -> frozenset[str]:
+        """Return the names of the tasks that may have matches."""
         return self._matches.task_names()
 
     def matches(self, task_ids: Sequence[str], tenant_id: str | None) -> Sequence[StoredEffect]:
+        """Return the matches whose calls have or will have these ids, in one tenant or in all."""
         return self._matches.with_ids(task_ids, tenant_id)
 
     def count_by_subscription(
         self, name: str, tenant_ids: Sequence[str] | None, *, failed: bool
     ) -> CountsBySubscription | None:
+        """Count the failed, or else the waiting, work of a task or bot. Returns None until its indexes are built."""
         return self._matches.count_by_subscription(name, tenant_ids, failed=failed)
 
     def recent_launches(
         self, sub_id: str, tenant_id: str | None, limit: int
     ) -> Sequence[tuple[StoredEffect, RunRecord | None]] | None:
+        """Return a subscription's newest launches in one tenant or in all, with their last runs, which lack `args`.
+
+        Examines only those that it returns. Returns None until its indexes are built.
+        """
         return read_recent_launches(self._database, sub_id, tenant_id, limit)
 
     def extent(self, scan: TaskScan, size: int) -> ScanExtent:
+        """Return how far the first `size` tasks of a scan reach, so that a caller can bound each command."""
         found = [_with_best_index(part, partial(self._extent, size=size)) for part in scan.parts()]
         if ends := [one.last for one in found if one.last]:
             return ScanExtent(size, min(ends) if scan.oldest_first else max(ends))
@@ -99,6 +110,10 @@ class MongoSearch:
         return ScanExtent(0, None)
 
     def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
+        """Return the positions of the matches of a scan that has a tenant or `is_by_name`, in its order.
+
+        Reads only the work of that name or tenant, and returns None if there are `limit` or more effects of it.
+        """
         with UnlessIndexIsPending():
             return self._candidates(scan, limit)
         return None
@@ -124,6 +139,8 @@ class MongoSearch:
         return sorted(positions, reverse=not scan.oldest_first)
 
     def tasks(self, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
+        """Return the first tasks that match."""
+
         def read(part: TaskScan) -> list[Mapping[str, Any]]:
             found = raw(self._database[EFFECTS]).find(scan_filter(part), sort=scan_order(part), hint=scan_index(part))
             return list(map(readable, found.limit(limit).batch_size(limit)))
@@ -134,6 +151,8 @@ class MongoSearch:
         return [self._parameters.in_effect(StoredEffect(row)).with_subscribed(scan.subscribed) for row in rows[:limit]]
 
     def count_tasks(self, scan: TaskScan) -> int:
+        """Count the tasks that match."""
+
         def count(part: TaskScan) -> int:
             return self._database[EFFECTS].count_documents(scan_filter(part), hint=scan_index(part))
 
@@ -141,6 +160,7 @@ class MongoSearch:
             return sum(_with_best_index(part, count) for part in scan.parts())
 
     def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[StoredEffect]:
+        """Return the tasks that match and have this id."""
         query = {**scan_filter(replace(scan, kinds=(TASK,))), "event_id": task_id}
         with translated():
             found = raw(self._database[EFFECTS]).find(query, hint="by_task_id") if TASK in scan.kinds else ()
@@ -153,15 +173,18 @@ class MongoSearch:
         return self.tasks(replace(scan, kinds=(MATCH,), among=tuple(launch_ids)), 1) if launch_ids else []
 
     def started(self, now: datetime, limit: int = MAX_CLAIMED) -> frozenset[str] | None:
+        """Return the ids of the claimed effects that have started, or None if `limit` or more are claimed."""
         return read_claimed(self._database, now, limit).started
 
     def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
+        """Return the largest groups of the failed and retrying tasks that match. Patterns are not applied."""
         largest = [{"$sort": {"tasks": -1}}, {"$limit": _MAX_ERROR_GROUPS}]
         return [
             _error_count(one) for part in scan.parts() for one in self._by_error(part, *error_stages(part), *largest)
         ]
 
     def count_paths(self, scan: TaskScan, names: Sequence[str] = ()) -> Sequence[PathCount]:
+        """Count the matches of a scan of started tasks as of one moment, only of these names if any are given."""
         # Without a snapshot, a call that changes its state could move to a part of the index that was already read.
         effects = self._database[EFFECTS].with_options(read_concern=ReadConcern("snapshot"))
         group = {"_id": {field: f"${field}" for field in ("bot_id", VERSION, "patches")}, "tasks": {"$sum": 1}}
@@ -175,6 +198,7 @@ class MongoSearch:
         return [PathCount(task.name, task.version or 1, task.patches, tasks) for task, tasks in groups]
 
     def last_errors(self, effect_ids: Sequence[str]) -> Sequence[tuple[str, str]]:
+        """Return the id and the unmasked error of each of these effects that has one, in their order."""
         with translated():
             query = {"_id": {"$in": list(effect_ids)}}
             found = raw(self._database[EFFECTS]).find(query, {"last_error": 1}, hint=BY_ID, batch_size=len(effect_ids))
@@ -182,6 +206,7 @@ class MongoSearch:
         return [(effect_id, errors[effect_id]) for effect_id in effect_ids if errors.get(effect_id)]
 
     def error_classes(self, scan: TaskScan) -> Sequence[str]:
+        """Return the exception classes of the matching tasks that have failed, or that wait after an error."""
         group = {"$group": {"_id": "$error_class"}}
         return [
             one["_id"] for part in scan.parts() for one in self._by_error(part, {"$match": error_filter(part)}, group)
@@ -193,6 +218,7 @@ class MongoSearch:
             return list(self._database[EFFECTS].aggregate(list(stages), hint=index, batchSize=_MAX_ERROR_GROUPS))
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
+        """Return the heads of one tenant's listings, or of all, within an inclusive time range."""
         time = FINISHED_AT.get(state, "not_before")
         query = {"tenant_id": tenant_id or {"$gt": ""}, "state": state.value, time: {"$gte": first, "$lte": last}}
         if state in FINISHED_AT:
@@ -220,6 +246,7 @@ class MongoSearch:
         ]
 
     def locate(self, tenant_ids: Sequence[str], item_id: str) -> Sequence[str]:
+        """Return those of the tenants that have an event or a task with this id."""
         found = set()
         with translated():
             for collection, key in (("board_events", join_key), (EFFECTS, task_key)):
@@ -228,7 +255,10 @@ class MongoSearch:
         return sorted(found)
 
     def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
-        """Each read skips the rest of the previous one's last tenant."""
+        """Return a page of the tenants that have something of a kind in OWNED.
+
+        Each read skips the rest of the previous one's last tenant.
+        """
         collection = self._database[OWNED[kind]]
         owners: list[str] = []
         while len(owners) < limit:

@@ -26,7 +26,10 @@ _MAX_MERGED_KEYS = 100
 
 
 class MongoWorkflows:
-    """`WorkflowReads` on MongoDB."""
+    """Reads of tasks and chords for a view of their workflow. A `tenant_id` of None stands for every tenant.
+
+    `WorkflowReads` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
@@ -43,10 +46,12 @@ class MongoWorkflows:
             return list(found.sort("created_at", -1))
 
     def tasks(self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]) -> Sequence[StoredEffect]:
+        """Return fields of the tasks with these ids."""
         query = {"event_id": {"$in": list(task_ids)}, "kind": TASK, **_of(tenant_id)}
         return list(map(StoredEffect, self._find(EFFECTS, query, fields, "by_task_id")))
 
     def progress(self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]) -> Sequence[StoredEffect]:
+        """Like `tasks`. The field `awaited_groups` has the chord of a group that the task waits for."""
         query = {"event_id": {"$in": list(task_ids)}, "kind": TASK, **_of(tenant_id)}
         steps = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$steps"}, "object"]}, "$steps", {}]}}
         groups = {"$filter": {"input": steps, "cond": {"$and": ["$$this.v.group_size", {"$not": ["$$this.v.error"]}]}}}
@@ -58,6 +63,7 @@ class MongoWorkflows:
             return list(map(StoredEffect, self._database[EFFECTS].find(query, projection, hint="by_task_id")))
 
     def count_members(self, chords: Sequence[tuple[str, str]]) -> Sequence[tuple[int, int]]:
+        """Return how many members have ended, and how many there are, for each pair of a tenant and a chord's id."""
         tenant_ids, chord_ids = map(list, zip(*chords, strict=True))
         chord = {"tenant": "$tenant_id", "id": "$chord_id"}
         has_ended = {"$cond": [{"$eq": ["$waiting", True]}, 0, 1]}
@@ -71,6 +77,7 @@ class MongoWorkflows:
         return [counts.get(key, (0, 0)) for key in chords]
 
     def unsuccessful_canvases(self, tenant_id: str | None, root_ids: Sequence[str]) -> set[tuple[str, str]]:
+        """Return the tenant and the root's id of each of these canvases that has a task which has not succeeded."""
         unsuccessful = [{"state": {"$ne": State.DONE.value}}, {"outcome": {"$in": [*NEVER_FINISHED, RAISED]}}]
         keys = [*root_ids, *map(root_key, root_ids)]  # The members of a group have its id, and no root.
         query = {"related": {"$in": keys}, "place.parent": None, "$or": unsuccessful}
@@ -83,6 +90,7 @@ class MongoWorkflows:
         return {(stored_text(one, "tenant"), stored_text(one, "root")) for one in found}
 
     def has_failure(self, tenant_id: str, key: str) -> bool:
+        """Return whether a task or a chord that has this key in `related` is failed."""
         related = {"related": key, "tenant_id": tenant_id}
         if self._find(EFFECTS, {**related, "state": State.FAILED.value}, ["state"], "related", 1):
             return True
@@ -92,21 +100,25 @@ class MongoWorkflows:
     def related_tasks(
         self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
     ) -> Sequence[StoredEffect]:
+        """Return fields of tasks that have one of these keys in `related`. For a few keys, the newest come first."""
         query = {"related": {"$in": list(keys)}, **_of(tenant_id)}
         if len(keys) <= _MAX_MERGED_KEYS:
             return list(map(StoredEffect, self._newest(query, fields, limit)))
         return list(map(StoredEffect, self._find(EFFECTS, query, fields, "related", limit)))
 
     def chords(self, tenant_id: str, chord_ids: Sequence[str], fields: Sequence[str]) -> Sequence[Mapping[str, Any]]:
+        """Return fields of the chords with these ids."""
         keys = [chord_key(tenant_id, chord_id) for chord_id in chord_ids]
         return self._find(CHORDS, {"_id": {"$in": keys}, **_of(tenant_id)}, fields, "_id_")
 
     def related_chords(
         self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
     ) -> Sequence[Mapping[str, Any]]:
+        """Return fields of chords that have one of these keys in `related`."""
         return self._find(CHORDS, {"related": {"$in": list(keys)}, **_of(tenant_id)}, fields, "related", limit)
 
     def open_members(self, tenant_id: str, chord_ids: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
+        """Return `task_id` and `waiting` of the chords' members that have not succeeded."""
         query = {**_of(tenant_id), "chord_id": {"$in": list(chord_ids)}, "member": True, "succeeded": {"$ne": True}}
         return self._find(CHORDS, query, ["task_id", "waiting"], "by_chord", limit)
 

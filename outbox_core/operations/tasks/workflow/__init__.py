@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.limits import Limits
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.operations.tasks.workflow.graph import Item
     from outbox_core.operations.tasks.workflow.reading import Records
-    from outbox_core.store import Store
 
 __all__ = ["MemberPage", "Node", "WorkflowView", "member_page", "view_workflow"]
 
@@ -35,7 +35,7 @@ _NOT_STARTED = (TaskState.WAITING, TaskState.PAUSED)
 
 
 def view_workflow(
-    store: Store, limits: Limits, any_id: str, tenant_id: str | None, *, folded: bool = False
+    store: MongoStore, limits: Limits, any_id: str, tenant_id: str | None, *, folded: bool = False
 ) -> WorkflowView | None:
     """Return the workflow that an id belongs to, or None if it is in none.
 
@@ -56,7 +56,7 @@ def view_workflow(
     return replace(view, nodes=nodes)
 
 
-def member_page(store: Store, group_id: str, tenant_id: str | None, state: str, part: slice) -> MemberPage | None:
+def member_page(store: MongoStore, group_id: str, tenant_id: str | None, state: str, part: slice) -> MemberPage | None:
     """Return a part of a group's members, or of the tasks that a task has called, the most urgent first.
 
     An empty `state` selects all of them. Returns None if the id is unknown.
@@ -73,7 +73,7 @@ def member_page(store: Store, group_id: str, tenant_id: str | None, state: str, 
     return MemberPage(tenant_id=records.tenant_id, group=node, members=nodes, total=len(members))
 
 
-def _items(store: Store, records: Records, now: datetime) -> list[Item]:
+def _items(store: MongoStore, records: Records, now: datetime) -> list[Item]:
     if any(task.state == State.CLAIMED for task in records.tasks.values()):
         records.note_started(store.search.started(now))
     items = build_graph(records, now)
@@ -86,7 +86,7 @@ def _is_awaited(node: Node) -> bool:
     return node.stuck or (bool(node.undo_of) and node.state in _NOT_STARTED)
 
 
-def _with_reason(store: Store, limits: Limits, node: Node) -> Node:
+def _with_reason(store: MongoStore, limits: Limits, node: Node) -> Node:
     """Add to the note of a task that holds up the rest why it has not run."""
     if node.task is None or node.task.state not in _NOT_STARTED:
         return node

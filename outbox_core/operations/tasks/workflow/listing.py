@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.model import StoredTask, TaskPage
-    from outbox_core.store import Store
 
 OPEN_STATES = (
     TaskState.FAILED,
@@ -86,7 +86,7 @@ class WorkflowPage:
 
 
 def workflow_page(
-    store: Store, runtime: Runtime, scan: TaskScan, name: str | None, *, after: str, limit: int
+    store: MongoStore, runtime: Runtime, scan: TaskScan, name: str | None, *, after: str, limit: int
 ) -> WorkflowPage:
     """Group the tasks of a scan by their workflows, until the page is full or its time is up."""
     require_limit(limit)
@@ -120,13 +120,15 @@ def workflow_page(
             return WorkflowPage(counted, after, looked, stopped_early=not is_complete)
 
 
-def _without_unsuccessful(store: Store, tenant_id: str | None, workflows: list[ListedWorkflow]) -> list[ListedWorkflow]:
+def _without_unsuccessful(
+    store: MongoStore, tenant_id: str | None, workflows: list[ListedWorkflow]
+) -> list[ListedWorkflow]:
     """A scan of succeeded tasks does not see that another task of their canvas has not succeeded."""
     others = store.workflows.unsuccessful_canvases(tenant_id, [one.root_id for one in workflows])
     return [one for one in workflows if (one.first.tenant_id, one.root_id) not in others]
 
 
-def _with_progress(store: Store, tenant_id: str | None, workflows: list[ListedWorkflow]) -> list[ListedWorkflow]:
+def _with_progress(store: MongoStore, tenant_id: str | None, workflows: list[ListedWorkflow]) -> list[ListedWorkflow]:
     """Count the members of the group that each workflow's current call waits for or is in, with two commands."""
     task_ids = [one.current.task_id for one in workflows if _may_have_group(one)]
     rows = store.workflows.progress(tenant_id, task_ids, ("tenant_id", "members")) if task_ids else ()
@@ -153,7 +155,7 @@ def _root_key(task: StoredTask) -> str:
     return task_key(task.tenant_id, task.root_id)
 
 
-def _read_roots(store: Store, page: TaskPage) -> dict[str, StoredTask]:
+def _read_roots(store: MongoStore, page: TaskPage) -> dict[str, StoredTask]:
     """Return the stored calls that began the workflows of a page's tasks, by their effect ids."""
     wanted = {_root_key(task) for task in page.tasks if is_event_id(task.root_id)}
     on_page = {task.effect_id: task for task in page.tasks if task.effect_id in wanted}

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.store import Store
+    from outbox_core.engine.store.store import MongoStore
 
 MAX_TASKS = 15_000
 _MAX_CHORDS = 1_000
@@ -50,7 +50,7 @@ _DETAIL = (
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
 
-def read_workflow(store: Store, any_id: str, tenant_id: str | None) -> Records | None:
+def read_workflow(store: MongoStore, any_id: str, tenant_id: str | None) -> Records | None:
     """Return what is stored around an id, or None. Raises InvalidInputError if several tenants have the id."""
     reads = store.workflows
     fields = (*_OUTLINE, "tenant_id")
@@ -88,7 +88,7 @@ class Records:
     says whether a chord's member has succeeded, or is None while the chord waits for it.
     """
 
-    def __init__(self, store: Store, tenant_id: str, asked_id: str) -> None:
+    def __init__(self, store: MongoStore, tenant_id: str, asked_id: str) -> None:
         self.tenant_id = tenant_id
         self.asked_id = asked_id
         self.tasks: dict[str, StoredEffect] = {}

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
-    from outbox_core.operations.tasks.store.workflows_protocol import WorkflowReads
+    from outbox_core.operations.tasks.store.workflows import MongoWorkflows
     from outbox_core.operations.tasks.undos import UndoSummary
     from outbox_core.operations.tasks.workflow.reading import Records
 
@@ -21,7 +21,7 @@ _AFTER_CALLS = 2 * MAX_STEPS
 """Above the `call_number` of every step."""
 
 
-def add_undos(items: dict[str, Item], records: Records, reads: WorkflowReads, now: datetime) -> None:
+def add_undos(items: dict[str, Item], records: Records, reads: MongoWorkflows, now: datetime) -> None:
     """Add the undos of the asked task, and of the first others that have any. Undone tasks come first."""
     tasks = [task for task in records.tasks.values() if shows_undos(task)]
     tasks.sort(key=lambda task: (task.task_id != records.asked_id, not task.undone_by))

@@ -61,7 +61,10 @@ _CHORD_FIELDS = ("chord_id", "succeeded", "failed", "round", "ended_round")
 
 
 class MongoOutputReads:
-    """`OutputReads` in a causally consistent session."""
+    """Reads from a majority, none of which sees older data than the one before it. Each may raise TransientError.
+
+    `OutputReads` in a causally consistent session.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], session: ClientSession) -> None:
         self._database = database
@@ -73,9 +76,11 @@ class MongoOutputReads:
         return self._database[name].find(query, fields, session=self._session, batch_size=1_000_000, **options)
 
     def tasks(self, task_ids: Collection[str]) -> Sequence[StoredEffect]:
+        """Return the tasks of all tenants that have these ids and have not expired, without their data."""
         return self._tasks(task_ids, _TASK_FIELDS)
 
     def callers(self, task_ids: Collection[str]) -> Sequence[StoredEffect]:
+        """Like `tasks`, with the revocation and the steps without a value, whose called tasks may still run."""
         return self._tasks(task_ids, _CALLER_FIELDS)
 
     def _tasks(self, task_ids: Collection[str], fields: Iterable[str]) -> Sequence[StoredEffect]:
@@ -83,11 +88,13 @@ class MongoOutputReads:
         return list(map(StoredEffect, self._find(EFFECTS, query, fields)))
 
     def merged(self, call_ids: Collection[str]) -> Mapping[str, tuple[str, str]]:
+        """Return the tenant and the id of the task that runs for each of these calls, if it was merged."""
         found = self._find(RESULTS, {"_id": {"$in": list(map(receipt_key, call_ids))}}, ["value"])
         receipts = {one["_id"]: StoredValue(stored_text(one, "value"), "") for one in found}
         return read_receipts(receipts, call_ids, None)
 
     def plans(self, task_ids: Collection[str]) -> Sequence[Plan]:
+        """Return the tasks and chords of all tenants that name one of these ids and have not expired."""
         query = {"related": {"$in": list(task_ids)}, **_unexpired(estimated_now(self._database))}
         tasks = self._find(EFFECTS, query, [*_PLAN_FIELDS, "state", "outcome"], hint="related")
         plans = [_plan(task, progress_of(StoredEffect(task))) for task in tasks]
@@ -95,10 +102,12 @@ class MongoOutputReads:
         return plans + [_plan(chord, _chord_progress(chord)) for chord in chords]
 
     def pages_at(self, starts: Collection[Position]) -> Sequence[Page]:
+        """Return the pages that start exactly at these positions."""
         found = self._find(OUTPUT, {"_id": {"$in": list(map(page_id, starts))}}, None)
         return list(map(decode_page, found))
 
     def pages_from(self, starts: Collection[Position], length: int) -> tuple[Sequence[Page], bool]:
+        """Return the pages that start within `length` offsets from these positions, and whether that is all of them."""
         ranges = [_between(key, offset - 1, offset + length) for key, offset in starts]
         pages = []
         size = 0
@@ -111,6 +120,7 @@ class MongoOutputReads:
         return pages, len(pages) < _PAGES_PER_READ
 
     def end(self, key: str) -> End:
+        """Return the end of a stream."""
         found = self._find(OUTPUT, _of_stream(key), None, sort=[("_id", -1)], limit=1)
         return next((decode_page(last).end for last in found), End())
 
@@ -130,7 +140,10 @@ def _chord_progress(chord: Mapping[str, Any]) -> Progress:
 
 
 class MongoOutput:
-    """An `OutputStore` on MongoDB."""
+    """The output of all tenants. Every call may raise TransientError.
+
+    An `OutputStore` on MongoDB.
+    """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
@@ -141,10 +154,12 @@ class MongoOutput:
 
     @contextmanager
     def reading(self) -> Iterator[MongoOutputReads]:
+        """Begin a series of reads."""
         with translated(), self._database.client.start_session(causal_consistency=True) as session:
             yield MongoOutputReads(self._database, session)
 
     def insert(self, pages: Sequence[Page]) -> Mapping[Position, OutboxError | None]:
+        """Store pages, and return the error of each one that was refused. It is None if a page starts there already."""
         check_at = estimated_now(self._database) + CHECK_GAP
         rejections = insert_all(self._pages, [page_document(page, check_at) for page in pages])
         return {
@@ -153,10 +168,12 @@ class MongoOutput:
         }
 
     def parts(self, key: str) -> Collection[str]:
+        """Return the parts that have items in a stream."""
         with translated():
             return set(self._pages.distinct("parts", _of_stream(key)))
 
     def claims(self, effect_ids: Collection[str]) -> Mapping[str, str]:
+        """Return the current claim id of each of these tasks that is claimed."""
         tasks = self._tasks(effect_ids, {"state": State.CLAIMED.value}, ["claim_id"])
         return {task.effect_id: task.claim_id for task in tasks}
 
@@ -170,7 +187,10 @@ class MongoOutput:
             return list(map(StoredEffect, found))
 
     def sweep(self, limit: int) -> int:
-        """Every page is checked once, because a late writer may add it to an erased stream. Only the first is again."""
+        """Check up to `limit` pages that are due, and return their number. Deletes the streams whose calls are gone.
+
+        Every page is checked once, because a late writer may add it to an erased stream. Only the first is again.
+        """
         now = estimated_now(self._database)
         with translated():
             found = self._pages.find({"check_at": {"$lte": now}}, ["_id"], limit=limit, batch_size=limit + 1)

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class MongoAdministeredEffects(MongoEffectStore, Listing, Changes, Operations):
-    """Implements `AdministeredEffects`. It adds the names of their parameters to the calls that it reads."""
+    """An `EffectStore` with the methods for operators. Every call may raise TransientError.
+
+    Implements `AdministeredEffects`. It adds the names of their parameters to the calls that it reads.
+    """
 
     def __init__(
         self,

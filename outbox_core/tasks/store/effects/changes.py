@@ -125,6 +125,15 @@ class Changes(EffectCollections):
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
+        """Make failed effects due with their attempts reset, auditing each in the transaction.
+
+        Returns the ids that this operation replayed, including in an earlier attempt of this call. Only one of two
+        concurrent operations replays an effect, and no operation replays it twice. Skips effects that failed again
+        after `upto`, and dead events (see `rematched`). Takes keys from `dead`; a non-string key is returned as its
+        `repr`. Raises ContentionError if an effect is settled concurrently; retry the aborted transaction.
+
+        The request's `accepted` tasks lose the marks for which a retry is refused, unless they have run since.
+        """
         if claims := dict(request.accepted):
             unchanged = {"_id": {"$in": list(claims)}, "claim_id": {"$in": list(claims.values())}}
             self._update_all({**unchanged, "tenant_id": self._tenants}, despite_update(), transaction)
@@ -142,10 +151,15 @@ class Changes(EffectCollections):
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
+        """Discard failed effects, including dead events. Otherwise like `replay`."""
         change = AuditedChange(states.DISCARD, AUDIT_DISCARDED, request, DISCARDED, only=_dead_lettered_by(upto))
         return self._audited(transaction, effect_ids, change)
 
     def rematched(self, transaction: Transaction, effect_id: str, request: OperatorRequest, created: int) -> bool:
+        """Settle a dead event after its `created` effects have been materialized. Audited.
+
+        Returns False if it is no longer a dead event, unless this operation settled it. Raises like `replay`.
+        """
         detail = {"rows": created}
         change = AuditedChange(
             states.REMATCH, AUDIT_REMATCHED, request, REMATCHED, only=DEAD_EVENTS, extra_detail=detail
@@ -155,11 +169,13 @@ class Changes(EffectCollections):
     def cancel_many(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
+        """Settle waiting effects without running them, and audit that. Returns the ids that this operation changed."""
         return self._audited(transaction, effect_ids, AuditedChange(states.CANCEL, AUDIT_CANCELLED, request, CANCELLED))
 
     def cancel_matches(
         self, transaction: Transaction, effect_ids: Sequence[str], request: OperatorRequest
     ) -> frozenset[str]:
+        """Like `cancel_many`, for matches. A claimed one is cancelled too, and its worker cannot store the call."""
         # A worker stores the call in one transaction with the fenced outcome, so ending its claim prevents both.
         claimed = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenant, "state": State.CLAIMED.value}
         for match in self._read({**claimed, "kind": LAUNCH}, ["claim_id"], transaction):
@@ -174,18 +190,29 @@ class Changes(EffectCollections):
     def cancel_replaced(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
+        """Like `cancel_many`, for tasks whose ids the last task of a canvas has yet to take over."""
         change = AuditedChange(states.CANCEL_REPLACED, AUDIT_CANCELLED, request, CANCELLED, only=CONTINUED)
         return self._audited(transaction, effect_ids, change)
 
     def run_many_now(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
+        """Make pending effects due, unless they already are. Otherwise like `cancel_many`.
+
+        A request to `accept_changes` instead applies to the started tasks that are pending, paused or
+        blocked. They lose their open wait, become due and keep their state.
+        """
         change = AuditedChange(states.RUN_NOW, AUDIT_MADE_DUE, request, only={"$expr": {"$gt": ["$not_before", NOW]}})
         if request.accept_changes:
             change = replace(change, edge=_RUN_UNLESS_CLAIMED, only=STARTED)
         return self._audited(transaction, effect_ids, change)
 
     def end_wait(self, transaction: Transaction, task: StoredEffect, position: str, request: OperatorRequest) -> bool:
+        """Move the end of a suspended task's wait, the step at `position`, to now. Make the task due, and audit that.
+
+        Returns False if the task has been claimed or has ended since it was read. A paused task stays paused. A
+        repeated call with the same request changes nothing, and returns True.
+        """
         # Only a run can bring a task to another wait, and each run has a new claim.
         only = {"claim_id": task.claim_id, "waits_for": task.waits_for}
         times = {name: {"$min": [f"${name}", NOW]} for name in ("not_before", f"steps.{position}.until")}
@@ -201,6 +228,7 @@ class Changes(EffectCollections):
         return bool(self._audited(transaction, [task.effect_id], change))
 
     def terminate(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
+        """Revoke a claimed task, and ask its worker, once, to end the run. Otherwise like `rematched`."""
         is_new = {"$not": [{"$eq": ["$terminated_claim", "$claim_id"]}]}
         only = {"kind": TASK, "$expr": is_new if request.at_deadline else {"$or": [is_new, f"${OVERDUE}"]}}
         query = {"_id": {"$in": [effect_id]}, "tenant_id": self._tenant, "state": State.CLAIMED.value}
@@ -213,6 +241,11 @@ class Changes(EffectCollections):
     def restore(
         self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, request: OperatorRequest
     ) -> frozenset[str]:
+        """Recreate missing effects with creation time `now`, auditing each in the transaction.
+
+        Returns the ids that this operation created, including in an earlier attempt of this call. Existing effects are
+        unchanged. Raises ContentionError if an effect is created concurrently; retry the aborted transaction.
+        """
         for effect in effects:
             require_own(self._tenant, effect.tenant_id, "an effect")
         collection = transaction.database[EFFECTS]

@@ -41,10 +41,12 @@ class Listing(EffectCollections):
     def list(
         self, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
+        """Return raw effects in id order after `after`."""
         terms = {name: value for name, value in (("state", state), ("sub_id", sub_id)) if value is not None}
         return self._find(EFFECTS, self._all_after(after) | terms, hint=BY_ID, sort=BY_ID, limit=limit)
 
     def walk(self, after: str, limit: int) -> Sequence[CreatedEffect]:
+        """Return up to `limit` effects in id order after `after`, without their attributes."""
         query = self._all_after(after)
         found = self._find(
             EFFECTS, query, _IDENTITY_FIELDS, hint=BY_ID, sort=BY_ID, limit=limit, batch_size=limit, lenient=True
@@ -52,6 +54,7 @@ class Listing(EffectCollections):
         return [self._decode_created(document) for document in found]
 
     def made(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[CreatedEffect]:
+        """Return the effects of these events and the dead events of these documents, in one read."""
         clauses = [self._event_range(event_id) for event_id in event_ids]
         dead = [dead_event_key(self._tenant, stored_id) for stored_id in document_ids]
         if dead:
@@ -64,12 +67,15 @@ class Listing(EffectCollections):
         return [self._decode_created(document) for document in found]
 
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
+        """Return raw effects by id, omitting missing ones."""
         return self._by_ids(EFFECTS, effect_ids)
 
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
+        """Return raw run records by effect id, omitting missing ones. A run record can outlive its effect."""
         return self._by_ids(RUNS, effect_ids)
 
     def history_of(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Mapping[str, Any]]:
+        """Return the raw effects of these events in id order, including dead events of these events or documents."""
         events = list(event_ids)
         documents = {*document_ids, *(join_key(self._tenant, event_id) for event_id in events)}
         dead = [dead_event_key(self._tenant, document) for document in documents]
@@ -77,10 +83,12 @@ class Listing(EffectCollections):
         return [found[key] for key in sorted(found)]
 
     def launches_of(self, event_ids: Iterable[str], sub_id: str) -> Sequence[StoredEffect]:
+        """Return one subscription's first and repeated launches of these events, ordered by id."""
         found = self._by_events(EFFECTS, event_ids, sub_id)
         return [StoredEffect(found[key]) for key in sorted(found)]
 
     def runs_of(self, event_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
+        """Return the raw run records of these events by effect id. A run record can outlive its effect."""
         return self._by_events(RUNS, event_ids)
 
     def _all_after(self, after: str) -> dict[str, Any]:
@@ -102,6 +110,15 @@ class Listing(EffectCollections):
         return {document["_id"]: document for document in found}
 
     def page(self, state: str, *, sub_id: str | None = None, after: str = "", limit: int = 100) -> EffectPage:
+        """Return a page of raw effects in one state.
+
+        Live effects sort by due time, oldest first; paused ones by subscription, then due time. Failed and done effects
+        sort by when they reached that state, newest first. Ties follow creation order in the same direction. Effects
+        without a valid sort time are omitted.
+
+        Raises InvalidInputError unless `after` is empty or a `next_after`. A page scans at most MAX_SCANNED effects, so
+        with `sub_id` it can be short or empty without being the last.
+        """
         wanted = State(state)
         cursor = parse_position(after, wanted.value, sub_id)
         filtered = sub_id is not None and wanted not in _INDEXED_BY_SUBSCRIPTION

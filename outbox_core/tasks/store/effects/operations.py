@@ -34,6 +34,7 @@ class Operations(EffectCollections):
     """Inspects and counts effects."""
 
     def get(self, effect_id: str) -> Mapping[str, Any]:
+        """Return the raw effect with its run record under `run`, or raise EffectNotFoundError."""
         query = {"_id": effect_id, "tenant_id": self._tenant}
         with translated():
             effect = raw(self._effects).find_one(query)
@@ -43,6 +44,7 @@ class Operations(EffectCollections):
         return {**self._as_stored(readable(effect)).document, "run": None if run is None else readable(run)}
 
     def next_due(self) -> datetime | None:
+        """Return when the next live effect is due, or None."""
         times = []
         for state in LIVE_STATES:
             query = {"tenant_id": self._tenant, "state": state, "not_before": {"$gte": FIRST_DATE, "$lte": LAST_DATE}}
@@ -53,6 +55,11 @@ class Operations(EffectCollections):
         return min(times, default=None)
 
     def counts(self, most_done: int | None = None) -> Mapping[str, int]:
+        """Count effects by state in one snapshot, with done effects as `done:<outcome>`.
+
+        Uses only the index. Effects in an unknown state are not counted, nor are done effects other than the
+        latest `most_done`.
+        """
         total = {"$count": "rows"}
         by_outcome = {"$group": {"_id": "$outcome", "rows": {"$sum": 1}}}
         latest: list[Mapping[str, Any]] = [{"$sort": {"done_at": -1}}, {"$limit": most_done}] if most_done else []
@@ -71,12 +78,18 @@ class Operations(EffectCollections):
     def dead(
         self, filters: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
+        """Return raw failed effects after `after`, sorted by `updated_at` (the time of dead-lettering) and key.
+
+        Those without a valid `updated_at` are omitted. Keys use the store's order, so a damaged, non-string key does
+        not break pagination. Only the effect and event kinds match. Reads only the documents it returns.
+        """
         query = self._dead_filter(filters)
         if query is None:
             return []
         return dead_page(self._effects, query, "updated_at", filters=filters, after=after, limit=limit)
 
     def dead_counts(self, filters: DeadFilter) -> Mapping[LetterGroup, int]:
+        """Count what `dead` would return, by kind, bot and error class, using only the index."""
         query = self._dead_filter(filters)
         if query is None:
             return {}
@@ -94,6 +107,7 @@ class Operations(EffectCollections):
         return counted
 
     def limiter(self, bot_id: str) -> Limiter | None:
+        """Return the most recently used limiter that applies to this tenant's effects of a bot."""
         limiters = MongoLimiters(self._database)
         for_all_tenants = limiters.read(bot_id)
         for_this_tenant = limiters.read(join_key(self._tenant, bot_id))
