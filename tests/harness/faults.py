@@ -233,10 +233,8 @@ class FaultyStore:
 
     def _proxy(self, name: str, protocol: type, port: object) -> Any:
         def made(method: str) -> Callable[..., Any]:
-            if method in getattr(protocol, "__annotations__", ()):  # An attribute, which is no call.
+            if not callable(getattr(protocol, method, None)):  # An attribute, which is no call.
                 return getattr(port, method)
-            if not hasattr(protocol, method):
-                raise AttributeError(f"{protocol.__name__} has no {method}")
             return self._call(f"{name}.{method}", getattr(port, method))
 
         proxy = _Proxy(made)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from outbox_core.operations.health.store.write_probe import MongoWriteProbe
 
 
 class WriteRefusal(NamedTuple):
